@@ -4,7 +4,6 @@ A route's conditions and options are listed by name only, as their values may be
 """
 
 from collections.abc import Iterator, Mapping
-from types import MappingProxyType
 from typing import Final
 
 from meshlb.config.redaction import redact
@@ -24,7 +23,7 @@ def listener_view(
     connections: int,
     match: str,
     limit: int | None,
-    clients: Mapping[tuple[str, ...], ClientsView] = MappingProxyType({}),
+    clients: Mapping[tuple[str, ...], ClientsView] = frozendict(),
 ) -> ListenerView | None:
     """Return a listener with its first `limit` routes that contain `match`; None if none does.
 

@@ -4,7 +4,6 @@ The request is built and parsed like one from a client, so the result is that of
 """
 
 from collections.abc import Collection, Iterable, Mapping
-from types import MappingProxyType
 from urllib.parse import quote, unquote, urlsplit
 
 from meshlb.admin.commands.forward_lookup import forward_route
@@ -46,7 +45,7 @@ def routes_for(
     listeners: Collection[Listener],
     *,
     client: str = "",
-    splits: Mapping[PoolWeights, SplitView] = MappingProxyType({}),
+    splits: Mapping[PoolWeights, SplitView] = frozendict(),
 ) -> tuple[RouteView, ...]:
     """Return the route at each of the `listeners` that clients may reach by `url`.
 

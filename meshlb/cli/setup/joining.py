@@ -22,7 +22,6 @@ from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from itertools import chain
 from pathlib import Path
-from types import MappingProxyType
 from typing import Any, Final
 from urllib.parse import urlsplit
 
@@ -426,7 +425,7 @@ def _adapt_member_files(
     folder: Path,
     *,
     is_first: bool,
-    changes: Renumbering = MappingProxyType({}),
+    changes: Renumbering = frozendict(),
 ) -> Files:
     """Return a member's files, adapted to this machine with the address `local_ip`.
 

@@ -17,7 +17,6 @@ Spec: protocol/spec/addresses.md, A20 to A23.
 
 import math
 from collections.abc import Collection, Mapping
-from types import MappingProxyType
 from typing import Final, NamedTuple
 
 from meshlb.bounded import keep_newest
@@ -42,7 +41,7 @@ class SiteReport(NamedTuple):
 class Site(NamedTuple):
     """The conditions under which this member may hold its local addresses."""
 
-    rivals: Mapping[str, frozenset[NodeName]] = MappingProxyType({})
+    rivals: Mapping[str, frozenset[NodeName]] = frozendict()
     """For each local address, the other members of the site that might get it from a majority."""
     may_keep: bool = False
     """Whether the site may keep its addresses without a majority of the voters."""

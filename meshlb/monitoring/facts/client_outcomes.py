@@ -7,7 +7,6 @@ are translated here. These two appear as listeners, with names that no configura
 
 from collections import Counter
 from collections.abc import Iterator, Mapping
-from types import MappingProxyType
 from typing import TYPE_CHECKING, Final
 
 from meshlb.counters import ListenerCounters, OutcomeRow, ProxyCounters
@@ -22,7 +21,7 @@ if TYPE_CHECKING:
 PortOutcomes = Mapping[str, Mapping[str, int]]
 """The `ListenerCounters.outcomes` of the Redis port and the name server, by their names."""
 
-_NO_OUTCOMES: Final[PortOutcomes] = MappingProxyType({})
+_NO_OUTCOMES: Final[PortOutcomes] = frozendict()
 
 _WRITE_LABELS: Final = "//writes"
 """The labels (`pool/backend/route`) under which Redis writes are counted, as a route of their own.

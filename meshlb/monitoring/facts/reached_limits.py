@@ -18,7 +18,6 @@ from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from pathlib import Path
-from types import MappingProxyType
 from typing import Final, NamedTuple
 
 import structlog
@@ -101,7 +100,7 @@ class LimitUsage(NamedTuple):
     """How often the limit was exceeded since the start; 0 if that is not counted."""
     beyond: str
     """A sentence for operators that says what happens to anything beyond the limit."""
-    about: Mapping[str, str] = MappingProxyType({})
+    about: Mapping[str, str] = frozendict()
     """`where` in structured form, such as `{"pool": "app", "backend": "web1"}`."""
 
 

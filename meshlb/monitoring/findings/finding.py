@@ -13,7 +13,6 @@ finding's `kind`, `severity`, `about` or template, never by its `text` or `detai
 import hashlib
 import math
 from collections.abc import Mapping
-from types import MappingProxyType
 from typing import Any, Final, NamedTuple
 
 from meshlb.text.name_lists import shortened_list
@@ -147,7 +146,7 @@ class Finding(NamedTuple):
     wording: Wording | LazyWording
     subject: str = ""
     """The rendered `FindingType.subject`, which only the node that made the finding knows."""
-    about: Mapping[str, str] = MappingProxyType({})
+    about: Mapping[str, str] = frozendict()
     """The objects concerned, such as `{"pool": "app", "backend": "web1"}`; see `ABOUT_KEYS`."""
     backends: tuple[tuple[str, str], ...] = ()
     """The pool and the name of each backend whose clients fail."""

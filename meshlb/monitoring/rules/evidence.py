@@ -1,7 +1,6 @@
 """The input of the monitoring rules: a snapshot of one node's state."""
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from types import MappingProxyType
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from meshlb.core.fitness.checks import Diagnosis
@@ -77,7 +76,7 @@ class Evidence(NamedTuple):
     """The time of the snapshot, in Unix seconds."""
     unserved: Sequence[Finding] = ()
     """The findings about unserved clients that `rules.unserved` has already made for `status`."""
-    pools: Mapping[str, Sequence[BackendSnapshot]] = MappingProxyType({})
+    pools: Mapping[str, Sequence[BackendSnapshot]] = frozendict()
     """By pool, all backends of those pools in which some fail their health checks."""
     certificates: Sequence[Lifetime] = ()
     trust_warnings: Sequence[TrustWarning] = ()

@@ -8,7 +8,6 @@ problem, whose findings keep their id. Among stages of the same severity, a high
 
 import time
 from collections.abc import Collection, Iterable, Iterator, Mapping
-from types import MappingProxyType
 from typing import Final
 
 from meshlb.config.schema import ListenerSettings, PoolSettings, Settings, binds_of
@@ -190,7 +189,7 @@ def unserved_node_findings(
     minority: str,
     addresses: Mapping[str, FloatingAddressView],
     unrouted: Mapping[str, int],
-    full: Mapping[str, str] = MappingProxyType({}),
+    full: Mapping[str, str] = frozendict(),
 ) -> Iterator[Finding]:
     """Yield findings that say why clients do not reach a pool, or cannot start a session there.
 

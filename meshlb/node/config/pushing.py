@@ -22,7 +22,6 @@ import secrets
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import replace
 from pathlib import Path
-from types import MappingProxyType
 from typing import Any, Final
 
 import structlog
@@ -137,7 +136,7 @@ class ConfigPusher:
         self,
         content: bytes,
         *,
-        attachments: Mapping[str, bytes] = MappingProxyType({}),
+        attachments: Mapping[str, bytes] = frozendict(),
         by: str,
         is_forced: bool,
         is_for_upgrade: bool,

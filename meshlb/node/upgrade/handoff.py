@@ -10,7 +10,6 @@ and says which of it is here.
 
 import time
 from collections.abc import Mapping, Sequence
-from types import MappingProxyType
 from typing import Any, NamedTuple
 
 from meshlb.model import NodeName
@@ -24,9 +23,9 @@ class NodeState(NamedTuple):
     keys in the message, which other releases read.
     """
 
-    members: Mapping[NodeName, float] = MappingProxyType({})
+    members: Mapping[NodeName, float] = frozendict()
     """When each live member became alive."""
-    addresses: Mapping[str, tuple[float, str]] = MappingProxyType({})
+    addresses: Mapping[str, tuple[float, str]] = frozendict()
     """For each floating address (virtual IP) that this node holds: since when, and why."""
     is_drained: bool = False
     """Whether an operator keeps new clients away from this node."""
@@ -50,7 +49,7 @@ class NodeState(NamedTuple):
     """Whether a signal has asked for a reload that has not taken place."""
     events: Sequence[Sequence[Any]] = ()
     """The recent events, with times of the wall clock; see `logs.recent_events`."""
-    onsets: Mapping[str, str] = MappingProxyType({})
+    onsets: Mapping[str, str] = frozendict()
     """When each problem in `meshlb status` was first seen; see `monitoring.findings.incidents`."""
     outages: Mapping[str, Any] | None = None
     """The state of `core.monitoring.outages.OutageDetector`."""
