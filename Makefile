@@ -317,7 +317,7 @@ FUZZ_PYTHON ?= python3.14
 FUZZ_BIN := build/fuzz/venv/bin
 build/fuzz/venv/.installed: requirements-dev.lock pyproject.toml setup.py $(NATIVE_FILES)
 	@test -x $(FUZZ_BIN)/pip || "$(FUZZ_PYTHON)" -m venv --clear $(@D) \
-		|| { echo "fuzz: atheris needs Python 3.14; install it, or name it in FUZZ_PYTHON" >&2; exit 1; }
+		|| { echo "fuzz: atheris needs Python 3.14; run: make fuzz FUZZ_PYTHON=\$$(.ci/python 3.14)" >&2; exit 1; }
 	@MESHLB_NATIVE=1 $(FUZZ_BIN)/pip install --quiet --disable-pip-version-check --no-compile \
 		--ignore-requires-python --constraint requirements-dev.lock --only-binary=atheris \
 		--editable '.[fuzz,import]' $(SAMPLE_LIBRARIES)

@@ -7,6 +7,7 @@ import shutil
 import subprocess
 import sys
 import weakref
+from annotationlib import ForwardRef
 from collections import OrderedDict
 from pathlib import Path
 from typing import Any
@@ -36,7 +37,7 @@ def annotated(annotation: Any) -> type:
         (BackendName, "str"),
         (bytes, "bytes | None"),
         (tuple[int, ...] | None, "tuple | None"),
-        ("Route | None", "Route | None"),
+        (ForwardRef("Route | None"), "Route | None"),
         (int | str, "object"),
     ],
 )
