@@ -12,6 +12,7 @@ from typing import (
     Any,
     Literal,
     NotRequired,
+    TypeAliasType,
     Union,
     get_args,
     get_origin,
@@ -120,6 +121,8 @@ def schema_of(kind: Any, schemas: dict[str, Schema]) -> Schema:
 
 def responses(route: AdminRoute, schemas: dict[str, Schema]) -> Schema:
     hint = get_type_hints(route.handler, include_extras=True)["return"]
+    if isinstance(hint, TypeAliasType):
+        hint = hint.__value__
     kind, *notes = get_args(hint) if get_origin(hint) is Annotated else (hint,)
     if kind is Response:
         content = {each: {} for each in notes if isinstance(each, str)}
