@@ -20,7 +20,7 @@ from tests.peers.protocols.cell import Cell, Story, lines
 from tests.peers.protocols.clients import COLUMNS, SERVER_NAME, Redis
 from tests.peers.protocols.table import ROWS
 
-_IMPORT = re.compile(r"import '([\w.]+)' #")
+IMPORT_LINE = re.compile(r"import '([\w.]+)' #")
 
 
 def reload(node: Node) -> None:
@@ -121,8 +121,8 @@ def imports_after_start(folder: Path) -> set[str]:
     late = set()
     for copy in folder.glob("*/*/log-at-start"):
         at_start = copy.read_text()
-        assert _IMPORT.search(at_start), "the node does not log its imports"
-        late.update(_IMPORT.findall(copy.with_name("log").read_text()[len(at_start) :]))
+        assert IMPORT_LINE.search(at_start), "the node does not log its imports"
+        late.update(IMPORT_LINE.findall(copy.with_name("log").read_text()[len(at_start) :]))
     return late
 
 

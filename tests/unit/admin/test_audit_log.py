@@ -12,7 +12,7 @@ from meshlb.admin.audit_log import AuditLog
 from meshlb.admin.commands.pins import PinCommands
 from meshlb.cluster.backends.overrides import OverrideLimitError
 from meshlb.cluster.transport.broadcasts import Receipt
-from meshlb.core.consensus.value import Ballot, Change, T
+from meshlb.core.consensus.value import Ballot, Change
 from meshlb.errors import AdminError, ConfigError, NoMajorityError, StoreFullError
 from meshlb.node.config.reloading import PartlyAppliedError
 from meshlb.wire import backup
@@ -86,7 +86,7 @@ class RefusingValues(ValuesInMemory):
 
     error: Exception
 
-    def _do(self, key: bytes, change: Change[T], since: Ballot | None = None) -> T:
+    def _do[T](self, key: bytes, change: Change[T], since: Ballot | None = None) -> T:
         if key == b"\0b":
             raise self.error
         return super()._do(key, change, since)
