@@ -16,6 +16,7 @@ import structlog
 import trio
 from hypercorn.app_wrappers import ASGIWrapper
 from hypercorn.config import Config
+from hypercorn.events import Closed
 from hypercorn.trio.tcp_server import TCPServer
 from hypercorn.trio.worker_context import WorkerContext
 from hypercorn.typing import ASGIFramework, ConnectionState
@@ -173,6 +174,17 @@ async def _report_bugs(app: ASGIApp, scope: Scope, receive: Receive, send: Send)
         raise
 
 
+class _HttpServer(TCPServer):
+    """Serves one connection, and takes the end of the client's input for a disconnect.
+
+    Hypercorn takes it for a half-close, and would go on with a search that nobody waits for.
+    """
+
+    async def _read_data(self) -> None:
+        await super()._read_data()
+        await self.protocol.handle(Closed())
+
+
 async def serve(
     settings: AdminSettings,
     app: ASGIApp,
@@ -208,7 +220,7 @@ async def serve(
         if (opened_stream := await connection.handshake(tls())) is not None:
             # In spite of its annotation, Hypercorn takes any stream that has a socket.
             http_stream = cast("trio.SSLStream[trio.SocketStream]", opened_stream)
-            await TCPServer(hypercorn_app, config, context, ConnectionState({}), http_stream)
+            await _HttpServer(hypercorn_app, config, context, ConnectionState({}), http_stream)
 
     async def serve_connection(stream: trio.SocketStream) -> None:
         CONNECTION.set(stream.socket)
