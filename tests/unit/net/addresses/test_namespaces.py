@@ -38,7 +38,7 @@ def test_an_isolated_process_has_a_network_of_its_own_and_can_make_others() -> N
 
 
 def test_entering_a_file_that_is_not_a_namespace_fails() -> None:
-    with open("/dev/null") as nothing, pytest.raises(OSError, match="setns"):
+    with open("/dev/null") as nothing, pytest.raises(OSError, match="Invalid argument"):
         enter(nothing.fileno())
 
 
