@@ -47,7 +47,7 @@ RETRY_AFTER_S_MAX: Final = 120
 """The longest `Retry-After` that is honoured, so that a wrong value cannot stop all updates."""
 
 PAGE_RETRIES_MAX: Final = 10
-"""How often a list asks for a page again after `Retry-After`, as client-go does. Then it fails."""
+"""How often each page is requested again after `Retry-After`, as in client-go; then it fails."""
 
 REASON_CHARACTERS_MAX: Final = 500
 """How much of the server's error message is shown; an admission webhook can send any text."""
@@ -132,6 +132,7 @@ class Api:
             if not next_token:
                 return items, version
             paging["continue"] = next_token
+            retries = 0
 
     async def _fetch_page(
         self, path: str, params: Mapping[str, str], on_object: Callable[[Object], None]

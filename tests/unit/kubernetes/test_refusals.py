@@ -4,7 +4,7 @@ import json
 from collections import Counter
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
-from itertools import pairwise
+from itertools import cycle, pairwise
 from pathlib import Path
 
 import httpx
@@ -254,6 +254,14 @@ async def test_a_page_that_is_refused_again_and_again_ends_the_list(
     with trio.fail_after(10 * PAGE_RETRIES_MAX), pytest.raises(ApiError, match="429"):
         await server.list("/ingresses", {}, dict)
     assert len(server.times("continue")) == PAGE_RETRIES_MAX + 1
+
+
+async def test_each_page_of_a_list_has_its_own_retries(tmp_path, autojump_clock) -> None:
+    server = FakeApiServer(tmp_path, "a/first a/second a/third a/fourth")
+    answers = cycle([*(refusal(429, "1") for _ in range(PAGE_RETRIES_MAX)), None])
+    server.refuse("continue", lambda: next(answers))
+    items, _ = await server.list("/ingresses", {}, dict)
+    assert [item["metadata"]["name"] for item in items] == ["first", "second", "third", "fourth"]
 
 
 async def test_a_long_reason_of_the_server_is_cut(tmp_path) -> None:
