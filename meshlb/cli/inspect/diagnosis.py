@@ -253,8 +253,8 @@ def check_openssl_access(settings: Settings, status: StatusView) -> Iterator[Fin
         cost += ", and TLS sessions resume only where they began"
     yield doctor_finding(
         f"{python} hides OpenSSL's functions, so {cost} ({reason})",
-        "install meshlb with a Python that uses the system's OpenSSL 3, such as Debian's"
-        " /usr/bin/python3 (with uv: `--python /usr/bin/python3`), then restart the node",
+        "install one of meshlb's packages, or use a Python that is linked dynamically with OpenSSL"
+        " 3, such as conda-forge's; then restart the node",
     )
 
 

@@ -9,11 +9,9 @@ does the same work with fewer system calls.
 """
 
 import contextlib
-import errno
 import functools
 import hashlib
 import math
-import os
 import select
 import socket
 import ssl
@@ -21,7 +19,7 @@ from typing import Any, Final, Protocol
 
 import structlog
 
-from meshlb.net.sockets.tcp import ends_with_reset, has_hung_up, is_writable, send_buffer_free_bytes
+from meshlb.net.sockets.tcp import ends_with_reset, is_writable, send_buffer_free_bytes
 from meshlb.net.tls import openssl, ssl_internals
 
 log = structlog.get_logger()
@@ -34,24 +32,14 @@ _RECORD_OVERHEAD_BYTES: Final = 512
 
 _NON_BLOCKING: Final = socket.SOCK_STREAM | socket.SOCK_NONBLOCK
 
-_REPORTS_UNEXPECTED_EOF: Final = ssl.OPENSSL_VERSION_INFO >= (3,)
-"""Whether OpenSSL reports it as such when TCP ends without close_notify.
-
-Version 3 does so once, with an `ssl.SSLError` that has a `reason`. Some versions of Python raise
-the same exception for a TCP reset, but without a `reason` (such as 3.11.7; python/cpython issue
-115627).
-"""
-
 _UNEXPECTED_EOF_REASON: Final = "UNEXPECTED_EOF_WHILE_READING"
 """The `reason` of an `ssl.SSLError` if TCP has ended without close_notify.
 
-The exception's class is not enough: Python 3.11.2, as in Debian 12, does not raise
-`ssl.SSLEOFError` for it.
+The exception's class is not enough: after a failed write, Python raises a plain `ssl.SSLError`.
 """
 
 _CONNECTION_ENDED_ERRORS: Final = (ssl.SSLEOFError, ssl.SSLZeroReturnError, ssl.SSLSyscallError)
-"""The exceptions of a handshake whose connection has ended; which one depends on the versions of
-Python and OpenSSL."""
+"""The exceptions of a handshake whose connection has ended."""
 
 
 @functools.cache
@@ -231,7 +219,7 @@ class TlsChannel(socket.socket):
             return b""
         except BrokenPipeError:
             # The peer has closed without close_notify, which OpenSSL answers with an alert. Python
-            # 3.13 then reports that this alert cannot be sent.
+            # then reports that this alert cannot be sent.
             self._was_cut = True
             return b""
         except (ssl.SSLWantWriteError, ValueError) as error:
@@ -240,9 +228,9 @@ class TlsChannel(socket.socket):
         except ssl.SSLError as error:
             if not isinstance(error, ssl.SSLEOFError) and error.reason != _UNEXPECTED_EOF_REASON:
                 raise
-            # This exception without a reason is a TCP reset, unless the end was already reported.
-            if _REPORTS_UNEXPECTED_EOF and not (error.reason or self._was_cut):
-                raise ConnectionResetError("the peer has reset the connection") from None
+            # OpenSSL gives a reason only once. Without one, TLS has ended or failed earlier.
+            if not (error.reason or self._was_cut):
+                raise ConnectionResetError("the connection has failed") from None
             self._was_cut = True
             return b""
 
@@ -288,12 +276,6 @@ class TlsChannel(socket.socket):
             return self.tls.write(data)
         except ssl.SSLWantWriteError:
             raise BlockingIOError from None
-        except ssl.SSLEOFError:
-            if has_hung_up(self.fileno()):
-                raise
-            # Some versions of Python report every failed write in this way, without its errno. At
-            # an intact connection, the cause is that the kernel has no memory.
-            raise OSError(errno.ENOBUFS, os.strerror(errno.ENOBUFS)) from None
         except (ssl.SSLWantReadError, ValueError) as error:
             # The peer wants to renegotiate, which is refused; or TLS has ended already.
             raise ConnectionAbortedError(str(error)) from None

@@ -1,12 +1,11 @@
 """Carries a TLS session from one outgoing connection to the next, so that it can be resumed.
 
-Before 3.12.8 and 3.13.1, Python may leak 5 kB whenever `SSLSocket.session` is read
-(cpython#116810). So only this module reads it, and only if OpenSSL cannot be called directly.
+The session is copied. `SSLSocket.session` shares it with its connection, and OpenSSL makes it
+unusable if that connection ends without close_notify, as those of many backends do.
 """
 
 import ssl
-import sys
-from typing import Any, Final
+from typing import Any
 
 from meshlb.net.tls.channel import direct_openssl
 from meshlb.net.tls.ssl_internals import inner_object
@@ -14,14 +13,12 @@ from meshlb.net.tls.ssl_internals import inner_object
 ClientSession = bytes | ssl.SSLSession
 """A saved session: DER if OpenSSL is called directly, otherwise Python's own object."""
 
-_PYTHON_LEAKS: Final = sys.version_info < (3, 12, 8) or sys.version_info[:3] == (3, 13, 0)
-
 
 def save_session(tls: Any) -> ClientSession | None:
-    """Return the session of a connection; None if it has no ticket, or reading it would leak."""
+    """Return the session of a connection; None if it has no ticket."""
     if (openssl := direct_openssl()) is not None:
         return openssl.export_session(inner_object(tls))
-    session: ssl.SSLSession | None = None if _PYTHON_LEAKS else tls.session
+    session: ssl.SSLSession | None = tls.session
     return session if session is not None and session.has_ticket else None
 
 

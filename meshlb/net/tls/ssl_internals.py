@@ -83,12 +83,8 @@ def silence_undecodable_server_names() -> None:
     report = sys.unraisablehook
 
     def report_others(unraisable: sys.UnraisableHookArgs) -> None:
-        error = unraisable.exc_value
-        # Python gives the name as the object at fault; from 3.14 on, it gives a message instead.
-        is_server_name = isinstance(error, UnicodeDecodeError) and (
-            unraisable.object == error.object or "servername" in (unraisable.err_msg or "")
-        )
-        if not is_server_name:
+        is_undecodable = isinstance(unraisable.exc_value, UnicodeDecodeError)
+        if not (is_undecodable and "servername" in (unraisable.err_msg or "")):
             report(unraisable)
 
     sys.unraisablehook = report_others
@@ -109,9 +105,9 @@ def inner_object(tls: Any) -> Any:
 
 def verified_chain(tls: Any) -> list[bytes]:
     """Return the verified certificates in DER, from the peer's to its CA; empty if unknown."""
-    if not missing_private_names():
-        return [cert.public_bytes(_DER) for cert in inner_object(tls).get_verified_chain() or ()]
-    return list(tls.get_verified_chain()) if hasattr(tls, "get_verified_chain") else []
+    if missing_private_names():
+        return list(tls.get_verified_chain())
+    return [cert.public_bytes(_DER) for cert in inner_object(tls).get_verified_chain() or ()]
 
 
 def verified_expiries(tls: Any) -> list[float]:

@@ -413,8 +413,6 @@ def _new_context(settings: PoolTlsSettings, *, is_http2: bool) -> _BackendContex
     if is_http2:
         context.set_alpn_protocols(["h2"])
     context.options |= ssl.OP_NO_RENEGOTIATION
-    # Python 3.11.2 sets this option itself: a truncated response would pass as complete.
-    context.options &= ~getattr(ssl, "OP_IGNORE_UNEXPECTED_EOF", 0)  # OpenSSL 1.1.1 lacks it.
     # With the option `alt_names`, the certificate needs one of those names instead of the server
     # name. `_check_alt_names` checks that.
     context.check_hostname = settings.verify and not settings.alt_names

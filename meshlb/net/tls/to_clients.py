@@ -819,7 +819,7 @@ def _empty_context() -> ListenerContext:
     context.options |= ssl.OP_NO_RENEGOTIATION
     # Many clients send a FIN without close_notify, and requests state their own length. Without
     # this option OpenSSL would write nothing more, though the client may wait for its response.
-    context.options |= getattr(ssl, "OP_IGNORE_UNEXPECTED_EOF", 0)  # OpenSSL 1.1.1 needs none.
+    context.options |= ssl.OP_IGNORE_UNEXPECTED_EOF
     return context
 
 

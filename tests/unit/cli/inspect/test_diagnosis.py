@@ -188,7 +188,7 @@ def test_hidden_openssl_of_the_node_is_reported_only_where_tls_is_used():
     (finding,) = diagnosis.check_openssl_access(settings, HIDDEN)
     assert "the node's Python hides OpenSSL's functions" in finding.text
     assert "undefined symbol" in finding.text
-    assert "/usr/bin/python3" in finding.detail
+    assert "linked dynamically with OpenSSL 3" in finding.detail
 
 
 def test_the_python_of_the_command_is_examined_only_if_the_node_does_not_tell(monkeypatch):
