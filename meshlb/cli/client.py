@@ -50,17 +50,25 @@ class ApiResponse(dict[str, object]):
         raise NodeRefusedError(f"not a meshlb admin API: its response has no `{name}`")
 
 
-def apply_tls_policy(context: ssl.SSLContext) -> ssl.SSLContext:
-    """Restrict a new context to the ciphers and versions that meshlb and `openssl.cnf` allow.
+def client_context(*, trusts_system: bool) -> ssl.SSLContext:
+    """Return a context with the ciphers and versions that meshlb and `openssl.cnf` allow.
 
-    Raises `CommandUsageError` if none is left.
+    It accepts the same CAs as a node. `ssl.create_default_context` would refuse those without
+    `keyUsage`, such as the CAs that a plain `openssl req -x509` makes.
+
+    Raises:
+        CommandUsageError: no cipher or version is left.
     """
     from meshlb.config.certificates.tls_policy import restricted
 
     try:
-        return restricted(context)
+        context = restricted(ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT))
     except ValueError as error:
         raise CommandUsageError(str(error)) from None
+    if trusts_system:
+        context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
+        context.load_default_certs()
+    return context
 
 
 class ClientTls(NamedTuple):
@@ -72,13 +80,11 @@ class ClientTls(NamedTuple):
 
     def context(self) -> ssl.SSLContext:
         """Return a TLS context with these files; raise `CommandUsageError` if one is unusable."""
+        context = client_context(trusts_system=self.ca is None)
         if self.ca is None:
             import certifi
 
-            context = apply_tls_policy(ssl.create_default_context())
             context.load_verify_locations(certifi.where())
-        else:
-            context = apply_tls_policy(ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT))
         if self.ca or self.cert:
             # This module is slow to import.
             from meshlb.config.certificates.loading import Authorities, load_certificate

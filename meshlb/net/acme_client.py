@@ -187,7 +187,7 @@ class AuthorityClient:
             timeout=TIMEOUT_S,
         )
         try:
-            self._network.session.mount("https://", TrustingAdapter(account.ca_file))
+            TrustingAdapter(account.ca_file).mount(self._network.session)
         except ValueError as error:
             raise AuthorityError(str(error), was_reached=False) from error
         self.retry_after_s: float | None = None

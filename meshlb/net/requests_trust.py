@@ -4,6 +4,7 @@ import ssl
 from pathlib import Path
 from typing import Any
 
+from requests import Session
 from requests.adapters import HTTPAdapter
 from requests.utils import DEFAULT_CA_BUNDLE_PATH
 
@@ -26,6 +27,11 @@ class PolicyAdapter(HTTPAdapter):
     def _new_context(self) -> ssl.SSLContext:
         """Return a context with only the ciphers and versions that meshlb and the machine allow."""
         return restricted(ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT))
+
+    def mount(self, session: Session) -> None:
+        """Handle all requests of `session`; an `http://` one may pass through an HTTPS proxy."""
+        session.mount("https://", self)
+        session.mount("http://", self)
 
     def init_poolmanager(self, *args: Any, **options: Any) -> None:
         """Set up direct connections; requests calls this."""

@@ -133,9 +133,7 @@ def _request(
             session.trust_env = False  # It would send passwords from ~/.netrc.
             session.proxies = {"all": settings.proxy} if settings.proxy else {}
             if any(target.startswith("https") for target in (url, settings.proxy or "")):
-                adapter = adapter_class(settings.ca_file)
-                session.mount("https://", adapter)
-                session.mount("http://", adapter)
+                adapter_class(settings.ca_file).mount(session)
             request = session.prepare_request(requests.Request(method, url, headers, json=body))
             # The session's own `send` would read the whole body of a redirect.
             with session.get_adapter(url).send(

@@ -62,6 +62,7 @@ class Authority:
         key: ec.EllipticCurvePrivateKey | None = None,
         issuer: Authority | None = None,
         ends: timedelta = 1_000 * DAY,
+        has_key_usage: bool = True,
     ) -> None:
         self.directory = directory
         self.key = key or ec.generate_private_key(ec.SECP256R1())
@@ -69,8 +70,8 @@ class Authority:
         issuer = issuer or self
         builder = _builder(self.subject, issuer.subject, self.key, -DAY, ends)
         builder = builder.add_extension(x509.BasicConstraints(ca=True, path_length=None), True)
-        # From Python 3.13 on a client asks for all that RFC 5280 does.
-        builder = builder.add_extension(SIGNS_CERTIFICATES, True)
+        if has_key_usage:  # Python's default context asks for all that RFC 5280 does.
+            builder = builder.add_extension(SIGNS_CERTIFICATES, True)
         own_id = x509.SubjectKeyIdentifier.from_public_key(self.key.public_key())
         builder = builder.add_extension(own_id, False)
         self._key_id = x509.AuthorityKeyIdentifier.from_issuer_subject_key_identifier(own_id)

@@ -5,6 +5,7 @@ The first byte of each key is the number of its database, so `key[1:]` is the na
 """
 
 import re
+import ssl
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from itertools import chain, groupby
 from typing import Any, Final
@@ -84,6 +85,8 @@ class RedisStore:
             options |= {
                 "ssl_ciphers": tls_params.ciphers,
                 "ssl_min_version": tls_params.versions[0],
+                # This flag of Python's default context refuses CAs without `keyUsage`.
+                "ssl_exclude_verify_flags": [ssl.VERIFY_X509_STRICT],
             }
         elif any(tls):
             raise CommandUsageError("--redis-ca, --redis-cert and --redis-key need rediss://")

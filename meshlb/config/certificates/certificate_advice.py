@@ -141,7 +141,9 @@ def _lacks_issuer(leaf: x509.Certificate, known_cas: Certificates) -> bool:
 
 @functools.cache
 def _system_cas_der() -> list[bytes]:
-    return ssl.create_default_context().get_ca_certs(binary_form=True)
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.load_default_certs()
+    return context.get_ca_certs(binary_form=True)
 
 
 def _missing_issuer_warning(path: Path, leaf: x509.Certificate) -> str:

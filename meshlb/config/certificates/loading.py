@@ -256,7 +256,7 @@ def trusting(ca_file: Path | None) -> ssl.SSLContext:
     """
     # `restricted` leaves only the ciphers and versions that meshlb and the machine both allow.
     context = restricted(ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT))
-    context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # Python's default since 3.13.
+    context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # A chain may end at an intermediate CA.
     if ca_file is None:
         context.load_default_certs()
     else:

@@ -23,7 +23,7 @@ SERVER_CIPHERS: Final = "ECDHE+AESGCM:ECDHE+CHACHA20"
 CLIENT_CIPHERS: Final = "HIGH:!aNULL:!eNULL:!AESCCM8"
 """The TLS 1.2 ciphers that meshlb may offer as a client; the list is wide, as servers may be old.
 
-Python's defaults and the machine's policy narrow it further.
+The machine's policy narrows it further.
 """
 
 SAFE_SECURITY_LEVEL: Final = 2
@@ -34,9 +34,10 @@ _GET_MIN_VERSION: Final = 130
 
 
 class _MachinePolicy(NamedTuple):
-    """The parts of the machine's policy that Python replaces; `ciphers` has OpenSSL's names."""
+    """The parts of the machine's policy that Python replaces."""
 
-    ciphers: frozenset[str]
+    ciphers: tuple[str, ...]
+    """OpenSSL's names, in order of preference."""
     min_version: int
     security_level: int
 
@@ -87,15 +88,13 @@ def allowed_params(min_version: str = "1.2", *, is_server: bool) -> TlsParams:
     policy = _machine_policy()
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
 
-    # For TLS 1.2, keep the ciphers that Python, meshlb and the machine allow, in Python's order.
-    python_ciphers = context.get_ciphers()
+    # For TLS 1.2, keep the ciphers that meshlb and the machine allow, in the machine's order.
     meshlb_ciphers = SERVER_CIPHERS if is_server else CLIENT_CIPHERS
     context.set_ciphers(meshlb_ciphers)
-    allowed = policy.ciphers & {
-        cipher["name"] for cipher in context.get_ciphers() if cipher["protocol"] != "TLSv1.3"
-    }
-    ciphers = ":".join(cipher["name"] for cipher in python_ciphers if cipher["name"] in allowed)
-    has_1_3_ciphers = any(cipher["protocol"] == "TLSv1.3" for cipher in python_ciphers)
+    candidates = context.get_ciphers()
+    allowed = {cipher["name"] for cipher in candidates if cipher["protocol"] != "TLSv1.3"}
+    ciphers = ":".join(name for name in policy.ciphers if name in allowed)
+    has_1_3_ciphers = any(cipher["protocol"] == "TLSv1.3" for cipher in candidates)
 
     lowest = max(policy.min_version, TLS_VERSIONS[min_version])
     versions = tuple(
@@ -119,15 +118,12 @@ def allowed_params(min_version: str = "1.2", *, is_server: bool) -> TlsParams:
     return TlsParams(_with_security_level(ciphers or meshlb_ciphers), versions)
 
 
-@functools.cache
 def security_level() -> int:
-    """Return the OpenSSL security level to use: the machine's, or Python's if that is higher.
+    """Return the machine's security level, which replaces the one that Python sets.
 
-    An operator may lower the machine's level as the only way to talk to an old device. But a Python
-    build that sets its own level wins over a lower one, which may just be OpenSSL's default.
+    An operator may lower it as the only way to talk to an old device.
     """
-    python_level = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).security_level
-    return max(python_level, _machine_policy().security_level)
+    return _machine_policy().security_level
 
 
 def _with_security_level(ciphers: str, *, to_node: bool = False) -> str:
@@ -148,7 +144,7 @@ def _machine_policy() -> _MachinePolicy:
             ctypes.PyDLL(getattr(sys.modules["_ssl"], "__file__", None))
         )
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    names = frozenset(cipher["name"] for cipher in context.get_ciphers())
+    names = tuple(cipher["name"] for cipher in context.get_ciphers())
     return _MachinePolicy(names, context.minimum_version, context.security_level)
 
 
@@ -171,7 +167,7 @@ def _read_policy_from_openssl(library: ctypes.PyDLL) -> _MachinePolicy:
         count = call(c_int, "OPENSSL_sk_num", stack)
         ciphers = (call(c_void_p, "OPENSSL_sk_value", stack, index) for index in range(count))
         return _MachinePolicy(
-            frozenset(call(c_char_p, "SSL_CIPHER_get_name", cipher).decode() for cipher in ciphers),
+            tuple(call(c_char_p, "SSL_CIPHER_get_name", cipher).decode() for cipher in ciphers),
             call(c_long, "SSL_CTX_ctrl", context, _GET_MIN_VERSION, c_long(0), None),
             call(c_int, "SSL_CTX_get_security_level", context),
         )

@@ -180,7 +180,7 @@ def _session() -> requests.Session | None:
     if any(os.environ.get(provider.format(signal)) for signal in ("", "TRACES_")):
         return None
     session = requests.Session()
-    session.mount("https://", PolicyAdapter())
+    PolicyAdapter().mount(session)
     return session
 
 

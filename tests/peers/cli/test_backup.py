@@ -449,7 +449,9 @@ def test_a_write_to_redis_during_the_copy_is_not_overwritten(tmp_path: Path) -> 
 
 
 def test_a_copy_over_tls_names_what_does_not_fit(start_values: StartMesh, tmp_path: Path) -> None:
-    authority, secure = Authority(tmp_path), free_port()
+    # Redis' own script for certificates makes such a CA.
+    authority = Authority(tmp_path, has_key_usage=False)
+    secure = free_port()
     files = authority.sign("localhost")
     port = start_redis(
         tmp_path,

@@ -2,10 +2,10 @@
 
 import json
 import os
+import shutil
 import ssl
 import subprocess
 import sys
-import sysconfig
 from pathlib import Path
 
 import pytest
@@ -18,15 +18,6 @@ POLICY = "openssl_conf = a\n[a]\nssl_conf = b\n[b]\nsystem_default = c\n[c]\n"
 CONTEXTS = """
 import json, ssl, sys, time
 from pathlib import Path
-
-def like_upstream_python(cls, protocol, new=ssl.SSLContext.__new__):
-    context = new(cls, protocol)
-    context.set_ciphers("@SECLEVEL=2:ECDH+AESGCM:ECDH+CHACHA20:ECDH+AES:!aNULL:!eNULL:!SHA1")
-    context.minimum_version = ssl.TLSVersion.TLSv1_2
-    return context
-
-if sys.argv[2] == "upstream":
-    ssl.SSLContext.__new__ = like_upstream_python
 
 from meshlb.cli import client
 from meshlb.config import load
@@ -77,22 +68,22 @@ def python(folder: Path, policy: str, *words: str | Path) -> subprocess.Complete
     )
 
 
-def contexts(config: Path, lines: str, build: str) -> list[tuple[int, int, list[str]]]:
+def contexts(config: Path, lines: str) -> list[tuple[int, int, list[str]]]:
     """Return the lowest version, the security level and the ciphers of each kind of context."""
-    done = python(config.parent, POLICY + lines, "-c", CONTEXTS, config, build)
+    done = python(config.parent, POLICY + lines, "-c", CONTEXTS, config)
     assert done.returncode == 0, done.stderr
     return json.loads(done.stdout)
 
 
 def test_forbidden_ciphers_are_left_out_even_if_python_ignores_the_policy(config: Path) -> None:
-    for version, _, ciphers in contexts(config, "CipherString = ECDHE+AES256+AESGCM", "upstream"):
+    for version, _, ciphers in contexts(config, "CipherString = ECDHE+AES256+AESGCM"):
         assert version == ssl.TLSVersion.TLSv1_2
         assert {*ciphers} == {f"ECDHE-{key}-AES256-GCM-SHA384" for key in ("RSA", "ECDSA")}
 
 
 @pytest.mark.parametrize("line", ["MinProtocol = TLSv1.3", "CipherString = eNULL"])
 def test_a_policy_can_leave_only_tls_1_3(config: Path, line: str) -> None:
-    assert {each[0] for each in contexts(config, line, "upstream")} == {ssl.TLSVersion.TLSv1_3}
+    assert {each[0] for each in contexts(config, line)} == {ssl.TLSVersion.TLSv1_3}
 
 
 def test_the_loss_of_tls_1_2_is_a_warning(config: Path) -> None:
@@ -111,16 +102,59 @@ def test_a_key_whose_ciphers_are_forbidden_is_not_chosen() -> None:
 
 
 def test_a_lax_policy_lowers_only_the_security_level_with_a_warning(config: Path) -> None:
-    found = contexts(config, "MinProtocol = TLSv1\nCipherString = ALL:eNULL:@SECLEVEL=0", "own")
-    keeps_level = sysconfig.get_config_var("PY_SSL_DEFAULT_CIPHERS") == 2  # As in Debian's build.
-    assert [level for _, level, _ in found] == [0 if keeps_level else 2] * 6
+    found = contexts(config, "MinProtocol = TLSv1\nCipherString = ALL:eNULL:@SECLEVEL=0")
+    assert [level for _, level, _ in found] == [0] * 6
     policy = POLICY + "CipherString = DEFAULT:@SECLEVEL=1"
     done = python(config.parent, policy, "-m", "meshlb", "check", config)
-    assert (done.returncode, "security level to 1" in done.stderr) == (0, keeps_level)
+    assert (done.returncode, "security level to 1" in done.stderr) == (0, True)
     for version, _, ciphers in found:
         assert version == ssl.TLSVersion.TLSv1_2
         assert not [name for name in ciphers if "NULL" in name or "ADH" in name]
     assert all(it.startswith("ECDHE") and ("GCM" in it or "POLY" in it) for it in found[0][2])
+
+
+def test_clients_offer_older_ciphers_in_the_order_of_the_policy(config: Path) -> None:
+    ciphers = ["AES128-GCM-SHA256", "ECDHE-RSA-AES128-GCM-SHA256", "ECDHE-RSA-AES128-SHA"]
+    listener, *clients = contexts(config, f"CipherString = {':'.join(ciphers)}")
+    assert listener[2] == ["ECDHE-RSA-AES128-GCM-SHA256"]
+    assert [offered for _, _, offered in clients] == [ciphers] * 5
+
+
+def test_an_empty_policy_allows_older_ciphers_but_no_weak_keys(config: Path) -> None:
+    listener, *clients = contexts(config, "MinProtocol = TLSv1.2")
+    assert listener[1] == 2
+    for _, level, ciphers in clients:
+        assert level == 2
+        assert {"AES128-GCM-SHA256", "ECDHE-RSA-AES128-SHA", "DHE-RSA-AES256-SHA"} <= {*ciphers}
+
+
+OLD_DEVICE = """
+import ssl, sys
+from pathlib import Path
+from meshlb.config.schema import PoolTlsSettings
+from meshlb.net.tls.resumption_trial import connect
+from meshlb.net.tls.to_backends import UpstreamTls
+
+device = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+device.maximum_version = ssl.TLSVersion.TLSv1_2
+device.set_ciphers("ECDHE-RSA-AES128-SHA:@SECLEVEL=0")
+device.set_server_sigalgs("RSA+SHA1")
+device.load_cert_chain(sys.argv[1])
+client = UpstreamTls(PoolTlsSettings.model_construct(ca=Path(sys.argv[1])), pool="app").context
+client.check_hostname = False
+print(connect(client, device).server_sigalg())
+"""
+
+
+@pytest.mark.skipif(shutil.which("openssl") is None, reason="needs openssl")
+def test_the_manuals_policy_admits_a_device_with_a_short_key_and_sha_1(tmp_path: Path) -> None:
+    pem = tmp_path / "device.pem"
+    request = "openssl req -x509 -nodes -sha1 -newkey rsa:1024 -subj /CN=device"
+    subprocess.run([*request.split(), "-keyout", pem, "-out", pem], capture_output=True, check=True)
+    done = python(tmp_path, POLICY + "CipherString = DEFAULT:@SECLEVEL=0", "-c", OLD_DEVICE, pem)
+    assert done.stdout == "rsa_pkcs1_sha1\n", done.stderr
+    done = python(tmp_path, POLICY + "CipherString = DEFAULT", "-c", OLD_DEVICE, pem)
+    assert "ssl.SSLError" in done.stderr
 
 
 def test_a_policy_that_leaves_nothing_is_an_error_of_the_configuration(config: Path) -> None:

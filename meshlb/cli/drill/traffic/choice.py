@@ -5,7 +5,7 @@ from functools import partial
 
 from cryptography.hazmat.primitives.hashes import SHA256
 
-from meshlb.cli.client import apply_tls_policy
+from meshlb.cli.client import client_context
 from meshlb.cli.drill.options import DrillOptions, TrafficKind
 from meshlb.cli.drill.traffic.attempt import AttemptFunction
 from meshlb.cli.drill.traffic.probe import attempt_probe
@@ -25,7 +25,7 @@ def tls_for(options: DrillOptions) -> tuple[ssl.SSLContext, str]:
     Raises:
         CommandUsageError: the certificate or its key cannot be used.
     """
-    context = apply_tls_policy(ssl.create_default_context())
+    context = client_context(trusts_system=True)
     if options.client_cert is None:
         return context, ""
     try:
