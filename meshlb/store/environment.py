@@ -24,9 +24,9 @@ from typing import Any
 import lmdb
 
 from meshlb.errors import DamagedStoreError, StoreError, UnusableStoreError
+from meshlb.files.atomic_writes import fsync_directory
 from meshlb.hooks import Notification
 from meshlb.store import integrity, lock_file
-from meshlb.store.files import fsync_directory
 from meshlb.store.integrity import Owner
 from meshlb.store.lock_file import READERS_MAX
 

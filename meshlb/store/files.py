@@ -18,6 +18,7 @@ from typing import Final
 import structlog
 
 from meshlb.errors import StoreError, WireError
+from meshlb.files.atomic_writes import fsync_directory, replacing
 from meshlb.files.foreign_paths import open_to_read
 from meshlb.model import CLUSTER_SECRET_BYTES, NodeName
 from meshlb.store.damaged_files import DamagedFileError
@@ -35,15 +36,9 @@ def write_private(path: Path, content: bytes, *, is_durable: bool = True) -> Non
     Raises:
         StoreError: the file cannot be written.
     """
-    temporary_path = _temporary_path(path)
     try:
-        descriptor = os.open(temporary_path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600)
-        with os.fdopen(descriptor, "wb") as file:
+        with replacing(path, _temporary_path(path), is_durable=is_durable) as file:
             file.write(content)
-            file.flush()
-            if is_durable:
-                os.fsync(file.fileno())
-        temporary_path.replace(path)
         if is_durable:
             fsync_directory(path.parent)
     except OSError as error:
@@ -52,15 +47,6 @@ def write_private(path: Path, content: bytes, *, is_durable: bool = True) -> Non
 
 def _temporary_path(path: Path) -> Path:
     return path.with_name(f"{path.name}.new")
-
-
-def fsync_directory(directory: Path) -> None:
-    """Fsync `directory`, so that new and renamed files in it survive a power cut."""
-    descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
-    try:
-        os.fsync(descriptor)
-    finally:
-        os.close(descriptor)
 
 
 def read_private(path: Path) -> bytes | None:

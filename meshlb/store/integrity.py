@@ -23,11 +23,12 @@ from typing import Final
 import structlog
 
 from meshlb.errors import DamagedStoreError, StoreError, UnusableStoreError
+from meshlb.files.atomic_writes import fsync_directory
 from meshlb.files.kept_program import child_python
 from meshlb.records import dataclass
 from meshlb.store import walk
 from meshlb.store.damaged_files import set_file_aside, unused_suffix
-from meshlb.store.files import fsync_directory, read_private, write_private
+from meshlb.store.files import read_private, write_private
 from meshlb.version import current_version
 
 DATA_FILE: Final = "data.mdb"

@@ -28,7 +28,8 @@ from pathlib import Path
 from typing import Final
 
 from meshlb.errors import StoreError, UnusableStoreError
-from meshlb.store.files import fsync_directory, read_private
+from meshlb.files.atomic_writes import fsync_directory
+from meshlb.store.files import read_private
 from meshlb.store.integrity import damaged_store_error
 
 JOURNAL_FILE: Final = "journal"

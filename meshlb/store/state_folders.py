@@ -32,8 +32,9 @@ from meshlb.config.state_folder import (
     roots,
 )
 from meshlb.errors import StoreError
+from meshlb.files.atomic_writes import fsync_directory
 from meshlb.records import dataclass
-from meshlb.store.files import fsync_directory, write_private
+from meshlb.store.files import write_private
 
 IN_USE_FILE: Final = "in-use"
 ORIGIN_FILE: Final = "origin"

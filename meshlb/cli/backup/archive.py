@@ -13,8 +13,8 @@ import enum
 import glob
 import os
 import re
+import secrets
 import struct
-import tempfile
 from collections import Counter
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
@@ -29,6 +29,7 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 from meshlb.cli.exit_codes import CommandUsageError
 from meshlb.errors import WireError
+from meshlb.files.atomic_writes import fsync_directory, replacing
 from meshlb.wire import backup
 from meshlb.wire.codec import decode
 
@@ -208,23 +209,11 @@ def atomic_replace(path: Path) -> Iterator[IO[bytes]]:
     """Yield a temporary file of mode 600; after the block, flush it and rename it to `path`."""
     if os.path.lexists(path) and not _is_replaceable(path):
         raise CommandUsageError(f"{path} exists, and is not an earlier backup; choose another name")
-    descriptor, temporary_path = tempfile.mkstemp(".partial", f".{path.name}.", path.parent)
-    try:
-        with open(descriptor, "wb") as file:
-            yield file
-            file.flush()
-            os.fsync(descriptor)
-        os.replace(temporary_path, path)
-    finally:
-        Path(temporary_path).unlink(missing_ok=True)
-
-    # Make the rename durable.
+    # Other users may write to the folder, so they must not be able to guess this name.
+    with replacing(path, path.with_name(f".{path.name}.{secrets.token_hex(8)}.partial")) as file:
+        yield file
     with suppress(OSError):  # Not every folder can be read or flushed.
-        folder_descriptor = os.open(path.parent, os.O_RDONLY)
-        try:
-            os.fsync(folder_descriptor)
-        finally:
-            os.close(folder_descriptor)
+        fsync_directory(path.parent)
 
 
 def _is_replaceable(path: Path) -> bool:

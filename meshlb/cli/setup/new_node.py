@@ -207,7 +207,7 @@ def _start(config: Path) -> None:
 
 def _sync_unit_link() -> None:
     """Sync the symlink that starts the node at boot to disk, which `systemctl` does not do."""
-    from meshlb.store.files import fsync_directory
+    from meshlb.files.atomic_writes import fsync_directory
 
     with suppress(OSError):
         fsync_directory(Path("/etc/systemd/system/multi-user.target.wants"))

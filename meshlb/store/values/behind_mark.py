@@ -13,7 +13,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from meshlb.store.files import fsync_directory
+from meshlb.files.atomic_writes import fsync_directory
 from meshlb.store.journal import JOURNAL_FILE
 
 AHEAD_FILE: Final = "ahead"
