@@ -4,7 +4,7 @@ import enum
 from typing import NewType, Self
 
 from meshlb.records import dataclass
-from meshlb.text.host_port import in_brackets
+from meshlb.text.host_port import in_brackets, split_port
 
 NodeName = NewType("NodeName", str)
 """The stable name of a node, 1 to 63 bytes of `[A-Za-z0-9._-]`."""
@@ -75,12 +75,10 @@ class Address:
         Raises:
             ValueError: with a message that says what is allowed.
         """
-        host, colon, port = text.rpartition(":")
-        if host.startswith("[") and host.endswith("]"):
-            host = host[1:-1]
-        elif ":" in host:
+        host, port = split_port(text)
+        if ":" in host and not text.startswith(f"[{host}]"):
             raise ValueError(f"{text!r}: an IPv6 address goes in brackets, like [::1]:8080")
-        if not colon or not host or not port.isascii() or not port.isdigit() or int(port) > 65535:
+        if not host or not port.isascii() or not port.isdigit() or int(port) > 65535:
             raise ValueError(f"{text!r}: expected host:port with a port from 0 to 65535")
         return cls(host, int(port))
 

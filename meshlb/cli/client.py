@@ -27,7 +27,7 @@ from meshlb.cli.exit_codes import (
     print_error,
 )
 from meshlb.net.admin_port import own_socket
-from meshlb.text.host_port import in_ascii, in_brackets
+from meshlb.text.host_port import in_ascii, in_brackets, split_port, with_scheme
 from meshlb.text.terminal import legible, legible_json
 from meshlb.version import UPGRADE_PATH, is_too_old
 
@@ -172,7 +172,7 @@ class AdminClient:
         self._ssl_context: ssl.SSLContext | None = None
 
         scheme = "https" if any(self.tls) else "http"
-        url = address if "://" in address else f"{scheme}://{address}"
+        url = with_scheme(address, scheme)
         if address.startswith("unix:"):
             self._socket_path = address.removeprefix("unix:")
             if not _is_socket(self._socket_path):
@@ -211,14 +211,14 @@ class AdminClient:
         if bind_address.startswith("unix:"):
             return self._with_address(bind_address) if _is_socket(bind_address[5:]) else None
 
-        host, _, port = bind_address.rpartition(":")
+        host, port = split_port(bind_address)
         current_host = "127.0.0.1" if self._socket_path else self._host
-        if host in ("0.0.0.0", "[::]"):  # The node listens on all its addresses.
-            host = in_brackets(current_host)
+        if host in ("0.0.0.0", "::"):  # The node listens on all its addresses.
+            host = current_host
         elif _is_loopback(host) and not _is_loopback(current_host):
             return None  # That is the loopback interface of another machine.
         scheme = "https" if self._is_https else "http"
-        return None if port == "0" else self._with_address(f"{scheme}://{host}:{port}")
+        return None if port == "0" else self._with_address(f"{scheme}://{in_brackets(host)}:{port}")
 
     def _with_address(self, address: str) -> Self:
         return type(self)(

@@ -19,7 +19,7 @@ import click
 from meshlb.cli.exit_codes import CommandUsageError, NodeRefusedError
 from meshlb.cli.setup.starter_config import COOKIE_RULE, ROOM_RULE, listener_and_pool
 from meshlb.records import dataclass
-from meshlb.text.host_port import in_ascii, in_brackets
+from meshlb.text.host_port import in_ascii, in_brackets, split_port, with_scheme
 from meshlb.text.terminal import legible
 
 if TYPE_CHECKING:
@@ -320,7 +320,7 @@ def _parse_server(argument: str) -> OriginServer:
     is_bare_port = argument.removeprefix(":").isdigit()  # Such as `3000` or `:3000`.
     text = f"localhost:{argument.removeprefix(':')}" if is_bare_port else argument
     try:
-        url = urlsplit(text if "://" in text else f"http://{text}")
+        url = urlsplit(with_scheme(text, "http"))
         host = in_ascii(url.hostname or "")
         port = url.port
     except ValueError:
@@ -377,12 +377,9 @@ def _parse_listen_option(value: str | None) -> tuple[str, int]:
         return "127.0.0.1", 0
 
     text = value.removeprefix("http://").removesuffix("/")
-    host, colon, port = text.rpartition(":")
-    is_host_only = text.endswith("]") or (not colon and not text.isdigit())
-    if is_host_only:
-        host = text
+    host, port = ("", text) if text.isdigit() else split_port(text)
+    if not port and not text.endswith(":"):
         port = "0"
-    host = host.strip("[]")
     host = {"": "127.0.0.1", "localhost": "127.0.0.1", "*": "0.0.0.0"}.get(host, host)
 
     try:

@@ -170,7 +170,7 @@ def _parse_toml(text: str) -> dict[str, Any]:
     except tomllib.TOMLDecodeError as error:
         from meshlb.config.faults.corrections import explain_syntax  # Needed only for a fault.
 
-        raise ConfigError([explain_syntax(error, text)]) from None
+        raise ConfigError([explain_syntax(error)]) from None
 
 
 def _merge_included_files(

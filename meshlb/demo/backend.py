@@ -29,6 +29,7 @@ from starlette.websockets import WebSocket, WebSocketDisconnect
 
 from meshlb.bounded import keep_newest
 from meshlb.demo.shop import GOODS, ShopSession, ShopSessions
+from meshlb.text.host_port import split_port
 
 HISTORY_MAX: Final = 200
 TEXT_CHARACTERS_MAX: Final = 500
@@ -67,7 +68,7 @@ class ChatRoom:
     def about(self, request: HTTPConnection) -> Message:
         """Return which backend responds, and through which node the request came."""
         address = request.headers.get("x-forwarded-host", "")
-        port = address.rpartition(":")[2]
+        _, port = split_port(address)
         is_secure = request.headers.get("x-forwarded-proto") == "https"
         nodes = self.secure_nodes if is_secure else self.nodes
         # The nodes of the demo differ in their ports.

@@ -33,6 +33,7 @@ from meshlb.records import dataclass
 from meshlb.testbed.child import Child, describe_exit
 from meshlb.testbed.clients import RequestPacer
 from meshlb.testbed.judgement import Outages
+from meshlb.text.host_port import split_port
 
 START_TIMEOUT_S: Final = 60.0
 """How long the cluster may take to start on a busy machine."""
@@ -174,7 +175,7 @@ class Director:
         """Log each node that did not get the port that was requested for it."""
         for number, node in enumerate(self._stage.nodes):
             requested_port = self._options.port + number
-            actual_port = int(node.http.rpartition(":")[2])
+            actual_port = int(split_port(node.http)[1])
             if requested_port != actual_port:
                 self._story.add(f"port {requested_port} is in use; {node.name} takes {actual_port}")
 

@@ -19,6 +19,7 @@ from redis.backoff import NoBackoff
 from redis.retry import Retry
 
 from meshlb.records import dataclass
+from meshlb.text.host_port import split_port
 
 SESSION_TTL_S: Final = 3600
 """How long a session lives after its last use."""
@@ -108,7 +109,7 @@ def _store(node: Redis, visitor: str, session: ShopSession) -> ShopSession:
 
 
 def _client(address: str) -> Redis:
-    host, _, port = address.rpartition(":")
+    host, port = split_port(address)
     return Redis(
         host=host,
         port=int(port),

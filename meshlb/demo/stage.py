@@ -13,6 +13,7 @@ from meshlb.demo.ports import LOOPBACK, Ports
 from meshlb.net.tls.made_certificates import self_signed
 from meshlb.records import dataclass
 from meshlb.testbed.child import Child
+from meshlb.text.host_port import split_port
 
 TLS_PORT: Final = 8443
 ADMIN_PORT: Final = 7900
@@ -162,7 +163,7 @@ def _allocate_address(ports: Ports, first: int) -> str:
 def _backend_process(
     directory: Path, name: str, address: str, extra_arguments: list[str]
 ) -> DemoProcess:
-    port = address.rpartition(":")[2]
+    _, port = split_port(address)
     arguments = ["meshlb.demo.backend", "--name", name, "--port", port, *extra_arguments]
     return DemoProcess(Child(name, arguments, directory / f"{name}.log"), address)
 

@@ -12,6 +12,7 @@ from typing import Final
 
 from meshlb.foreign_config.draft import KEY_FORMAT_OPTIONS, Draft, Options, PoolDraft, key_source_of
 from meshlb.foreign_config.notes import NOT_STICKY
+from meshlb.text.host_port import split_port
 
 _NOT_SHARED_ADVICE: Final = (
     "a client may get another server here than in %s: give both pools the same backends and"
@@ -205,7 +206,7 @@ def _address(backend: Options) -> str:
 
 
 def _host(backend: Options) -> str:
-    return _address(backend).rpartition(":")[0]
+    return split_port(_address(backend))[0]
 
 
 def _name_and_host(backend: Options) -> str:

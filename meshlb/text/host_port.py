@@ -21,6 +21,11 @@ def split_port(text: str) -> tuple[str, str]:
     return (host, port) if colon else (text, "")
 
 
+def with_scheme(text: str, scheme: str) -> str:
+    """Return `text` as a URL: with `scheme` in front, unless it has its own."""
+    return text if "://" in text else f"{scheme}://{text}"
+
+
 def in_ascii(text: str) -> str:
     """Return `text` with its host as browsers send it: `bücher.example` as `xn--bcher-kva.example`.
 

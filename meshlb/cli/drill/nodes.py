@@ -33,6 +33,7 @@ from meshlb.model import Address, BackendName
 from meshlb.monitoring.decoded_views import decode, decode_each
 from meshlb.monitoring.facts.rollout_record import DRILL, RENEW_S, unpack_progress
 from meshlb.testbed.judgement import Outages, ReportedPin
+from meshlb.text.host_port import with_scheme
 from meshlb.views import (
     RANK_OF_COOKIES,
     BackendView,
@@ -488,7 +489,7 @@ def parse_urls(texts: Sequence[str]) -> list[httpx.URL]:
     urls = []
     for text in texts:
         try:
-            url = httpx.URL(text if "://" in text else f"http://{text}")
+            url = httpx.URL(with_scheme(text, "http"))
         except httpx.InvalidURL as error:
             raise click.UsageError(f"--url {redact_url(text)}: {error}") from None
         if url.scheme not in KIND_BY_SCHEME or not url.host or not 0 < port_of(url) < 2**16:

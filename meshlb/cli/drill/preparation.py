@@ -34,6 +34,7 @@ from meshlb.cli.identifiers import (
 )
 from meshlb.cli.queries import fetch_members, fetch_pools, fetch_routes, fetch_status
 from meshlb.testbed.judgement import Limits
+from meshlb.text.host_port import with_scheme
 
 
 def check_commands(flags: Mapping[str, Any]) -> None:
@@ -144,7 +145,7 @@ def _hosts_of(options: DrillOptions) -> Iterator[str]:
 def _parse_destination(text: str) -> httpx.URL:
     """Parse the value of `--connect`; its scheme defaults to `tcp`."""
     with suppress(click.UsageError):
-        (url,) = parse_urls([text if "://" in text else f"tcp://{text}"])
+        (url,) = parse_urls([with_scheme(text, "tcp")])
         if url.scheme in ("tcp", "tls") and url.raw_path == b"/":
             return url
     raise click.UsageError(f"--connect {redact_url(text)}: expected HOST:PORT or tls://HOST:PORT")

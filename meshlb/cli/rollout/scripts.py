@@ -15,6 +15,7 @@ from meshlb.cli.exit_codes import echo
 from meshlb.cli.rollout.cluster import POLL_S
 from meshlb.cli.rollout.journal import Journal, is_running, process_name
 from meshlb.cli.rollout.report import BadReleaseError, Narrator, RolloutStopError
+from meshlb.text.host_port import split_port
 from meshlb.views import BackendView
 
 
@@ -50,12 +51,12 @@ class Scripts:
         """Run a command for a backend; raise `BadReleaseError` if it fails."""
         name = backend.name
         address = backend.address
-        host, _, port = ("" if address.startswith("unix:") else address).rpartition(":")
+        host, port = split_port("" if address.startswith("unix:") else address)
         variables = {
             "MESHLB_POOL": pool,
             "MESHLB_BACKEND": name,
             "MESHLB_BACKEND_ADDRESS": address,
-            "MESHLB_BACKEND_HOST": host.strip("[]"),
+            "MESHLB_BACKEND_HOST": host,
             "MESHLB_BACKEND_PORT": port,
         }
         self._narrator.record_event(f"{name}: running the {role} command")

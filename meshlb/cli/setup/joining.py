@@ -51,7 +51,7 @@ from meshlb.cli.setup.node_files import (
 from meshlb.cli.setup.starter_config import listener_and_pool, toml_string
 from meshlb.files.foreign_paths import open_to_read
 from meshlb.model import CLUSTER_SECRET_BYTES
-from meshlb.text.host_port import in_brackets
+from meshlb.text.host_port import in_brackets, split_port
 
 if TYPE_CHECKING:
     from meshlb.admin.commands.invitations import InvitationFiles
@@ -496,7 +496,7 @@ def _cluster_port(files: InvitationFiles, own_file: str) -> str:
 
     # The per-node file comes first, since it takes precedence.
     binds = (paths.find(files.document(name), "cluster.bind") for name in (own_file, files.config))
-    return next((str(bind).rpartition(":")[2] for _, bind in chain(*binds)), str(CLUSTER_PORT))
+    return next((split_port(str(bind))[1] for _, bind in chain(*binds)), str(CLUSTER_PORT))
 
 
 def _with_admin_address_replaced(
@@ -564,7 +564,7 @@ def _refuse_duplicate_name(
 ) -> None:
     """Refuse a name that a live member already has, as that member would reject this node."""
     for member, address in files.members:
-        if member == name and address.rpartition(":")[0] != local_ip:
+        if member == name and in_brackets(split_port(address)[0]) != local_ip:
             message = (
                 f"{address} is already called {name}: give this machine a different name"
                 " (`hostnamectl hostname NAME`)"
@@ -597,7 +597,7 @@ def _witness_files(
         for name in dict.fromkeys((files.config, files.own_file_name(folder))):
             merge_own_document(merged, tomllib.loads(text_of(Path(name), files.content[name][1])))
         cluster = merged["cluster"]
-        port = str(merged["cluster"]["bind"]).rpartition(":")[2]
+        port = split_port(str(cluster["bind"]))[1]
     except ValueError, KeyError:
         message = (
             f"{files.config} of the member at {files.own} is invalid: run `meshlb check` there for"

@@ -40,6 +40,7 @@ from meshlb.config.certificates.loading import (
 )
 from meshlb.config.certificates.tls_policy import allowed_params, trial_context
 from meshlb.config.paths import OptionPath
+from meshlb.text.host_port import split_port
 
 ACME_NAMES_MAX: Final = 100
 """The most names in one certificate; Let's Encrypt accepts no more."""
@@ -271,7 +272,7 @@ def _serves_plain_http(document: Document, *, port: str | None = None) -> bool:
         isinstance(listener, Mapping)
         and listener.get("protocol", "http") == "http"
         and "tls" not in listener
-        and port in (None, str(listener.get("bind")).rpartition(":")[2].lstrip("0"))
+        and port in (None, split_port(str(listener.get("bind")))[1].lstrip("0"))
         for _, listener in paths.find(document, "listener.*")
     )
 

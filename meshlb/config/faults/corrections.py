@@ -16,6 +16,7 @@ from typing import Any, Final
 from meshlb.config import paths
 from meshlb.config.schema import Table
 from meshlb.config.values.kinds import SECRET, ValueKind, show_size
+from meshlb.text.host_port import split_port
 
 BOOLEAN_WORDS: Final = {
     "true": True,
@@ -55,22 +56,12 @@ FOREIGN_UNITS: Final = {
 
 _NUMBER_AND_UNIT: Final = re.compile(r"([0-9.]+)\s*([A-Za-z]*)", re.ASCII)
 
-_TOMLLIB_POSITION: Final = re.compile(r" \(at line (\d+), column (\d+)\)$")
-
 _BARE_KEY: Final = re.compile(r"\s*([\w.-]+)\s*=", re.ASCII)
 
 _UNQUOTED_ASSIGNMENT: Final = re.compile(
     r"\s*([\w.-]+)\s*=\s*([^\s\"'\[{#][^\"'#]*?)\s*(#.*)?", re.ASCII
 )
 """Matches a line whose value lacks its quotes; the groups are key, value and comment."""
-
-_OTHER_FORMATS: Final = {
-    "JSON": r'\{\s*(?:"|$)|\[\s*\{',
-    "YAML": r"---|[\w-]+:(?:\s|$)",
-    "an HAProxy configuration": r"(?:global|defaults|frontend|backend|listen)(?:\s+[\w.:-]+)*$",
-    "an nginx configuration": r"[a-z_]+(?:\s[^=]*)?[{;]$",
-}
-"""Formats that are given to meshlb by mistake, and how their first statement begins."""
 
 
 def corrected(kind: ValueKind, raw: Any, *, is_list: bool) -> Any:
@@ -90,7 +81,7 @@ def with_wildcard(kind: ValueKind, raw: Any) -> str:
 
     Return an empty string for any other value.
     """
-    host, _, port = str(raw).partition(":")
+    host, port = split_port(str(raw))
     if host not in ("", "*"):
         return ""
     return corrected(kind, f"0.0.0.0:{port}", is_list=False) or ""
@@ -186,45 +177,18 @@ def _sizes(number: str) -> Iterator[str]:
         yield number + "MiB"
 
 
-def explain_syntax(error: tomllib.TOMLDecodeError, text: str) -> str:
+def explain_syntax(error: tomllib.TOMLDecodeError) -> str:
     """Return the fault of a text that is not valid TOML: its line, and a correction if possible.
 
     Values are not repeated, as one may be a secret.
     """
-    if other_format := _other_format(text):
-        return (
-            f"this looks like {other_format}, but meshlb reads TOML; `meshlb import FILE` converts "
-            "configurations of HAProxy, nginx and Kubernetes Ingress"
-        )
-    reason = str(error)
-    match = _TOMLLIB_POSITION.search(reason)
-    if match is None:
-        return f"not valid TOML: {reason}"
-    line_number = int(match[1])
-    column = int(match[2])
-    # `tomllib` counts lines in the same way.
-    line = text.replace("\r\n", "\n").split("\n")[line_number - 1]
-    fault = (
-        f"line {line_number}: not valid TOML: {reason.removesuffix(match[0])} at column {column}"
-    )
-    hint = _syntax_hint(line, line[column - 1 : column], reason)
+    line = error.doc.split("\n")[error.lineno - 1]
+    fault = f"line {error.lineno}: not valid TOML: {error.msg} at column {error.colno}"
+    hint = _syntax_hint(line, line[error.colno - 1 : error.colno], error.msg)
+    is_before_first_table = "[" not in error.doc[: error.pos]
+    if not hint and is_before_first_table:
+        hint = "if this is the file of another proxy, convert it with `meshlb import FILE`"
     return f"{fault}; {hint}" if hint else fault
-
-
-def _other_format(text: str) -> str:
-    """Return the format that the first statement of `text` suggests; empty if it may be TOML."""
-    if re.search(r"^\[+[\w.-]+\]", text, re.MULTILINE):
-        return ""  # With a table header, it is TOML with a mistake in one line.
-    statements = (line.partition("#")[0].strip() for line in text.splitlines())
-    first_statement = next(filter(None, statements), "")
-    return next(
-        (
-            name
-            for name, start_pattern in _OTHER_FORMATS.items()
-            if re.match(start_pattern, first_statement)
-        ),
-        "",
-    )
 
 
 def _syntax_hint(line: str, character: str, reason: str) -> str:

@@ -15,6 +15,7 @@ from meshlb.foreign_config.haproxy.conditions import acls_of
 from meshlb.foreign_config.haproxy.syntax import Line, last_line
 from meshlb.foreign_config.notes import SUPPORTED_KEYS_ADVICE, Notes
 from meshlb.foreign_config.old_proxy import SESSIONS_MOVE_ADVICE, adopt_old_cookie, set_old_servers
+from meshlb.text.host_port import split_port
 
 Servers = Sequence[tuple[Mapping[str, str], Options]]
 """A pair for each server: HAProxy's parameters, and the options of meshlb's backend.
@@ -156,9 +157,9 @@ def _dynamic_cookie_value(key: str, address: str) -> str:
 
     As in HAProxy, it is the hash of the secret `key`, the IP address and the port.
     """
-    host, _, port = address.rpartition(":")
+    host, port = split_port(address)
     try:
-        hashed = key.encode() + ip_address(host.strip("[]")).packed + int(port).to_bytes(4)
+        hashed = key.encode() + ip_address(host).packed + int(port).to_bytes(4)
     except ValueError:
         return ""
     return f"{_xxh64(hashed):016x}"

@@ -16,6 +16,7 @@ from meshlb.foreign_config.draft import ListenerDraft, Options, is_valid_option
 from meshlb.foreign_config.nginx.locations import all_locations_in
 from meshlb.foreign_config.nginx.syntax import Directive, Scope
 from meshlb.foreign_config.notes import HARMLESS, Notes
+from meshlb.text.host_port import with_scheme
 
 STATUSES: Final = range(200, 600)
 
@@ -121,7 +122,7 @@ def read_tracing(servers: Sequence[Scope], listener: ListenerDraft, notes: Notes
     for scope in scopes:  # Mark these as used: meshlb always passes the trace context on.
         scope.use_all("otel_trace_context", "opentelemetry_propagate")
     if exporter is not None and (endpoint := exporter.find_last("endpoint")) is not None:
-        url = endpoint.value if "://" in endpoint.value else f"http://{endpoint.value}"
+        url = with_scheme(endpoint.value, "http")
         url = re.sub(r":4317\Z", ":4318", url)  # These are OTLP's ports for gRPC and for HTTP.
         if is_valid_option("listener.*.tracing.endpoint", url):
             tracing["endpoint"] = url

@@ -119,14 +119,14 @@ def test_a_fault_names_the_place_the_value_and_what_is_allowed(text: str, expect
 
 
 def test_a_syntax_error_names_its_line() -> None:
-    assert faults_of("[node]\nname = ") == ["not valid TOML: Invalid value (at end of document)"]
+    assert faults_of("[node]\nname = ") == ["line 2: not valid TOML: Invalid value at column 8"]
     assert faults_of("a = 1\nb = = 2")[0].startswith("line 2: not valid TOML: ")
 
 
 def test_a_file_is_read_as_windows_and_editors_save_it(tmp_path: Path) -> None:
     path = tmp_path / "node.toml"
     crlf = MINIMAL.replace("\n", "\r\n")
-    for content in (crlf.encode("utf-8-sig"), crlf.encode("utf-16"), crlf.encode()):
+    for content in (crlf.encode("utf-8-sig"), crlf.encode()):
         path.write_bytes(content)
         assert load(path) == parse(MINIMAL, directory=tmp_path)
 

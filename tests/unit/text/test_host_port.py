@@ -1,6 +1,6 @@
 import pytest
 
-from meshlb.text.host_port import in_ascii, in_brackets, split_port
+from meshlb.text.host_port import in_ascii, in_brackets, split_port, with_scheme
 
 
 @pytest.mark.parametrize(
@@ -23,3 +23,8 @@ def test_only_an_ipv6_address_stands_in_brackets(text: str, host: str, port: str
 )
 def test_only_the_host_is_spelled_in_ascii(typed: str, sent: str) -> None:
     assert in_ascii(typed) == sent
+
+
+def test_a_default_scheme_does_not_replace_a_given_one() -> None:
+    assert with_scheme("[::1]:80", "tcp") == "tcp://[::1]:80"
+    assert with_scheme("https://a.test", "tcp") == "https://a.test"

@@ -102,25 +102,23 @@ def test_a_text_that_is_no_toml_is_told_what_to_write(line: str, hint: str) -> N
 
 
 @pytest.mark.parametrize(
-    ("text", "named"),
+    ("text", "line"),
     [
-        ("node:\n  name: lb-1\n", "YAML"),
-        ("---\nkind: Ingress\n", "YAML"),
-        ('{\n  "node": {}\n}\n', "JSON"),
-        ("# Production\n\nglobal\n  maxconn 100\n", "an HAProxy configuration"),
-        ("frontend web\n  bind :80\n", "an HAProxy configuration"),
-        ("worker_processes auto;\n", "an nginx configuration"),
-        ("server {\n  listen 80;\n}\n", "an nginx configuration"),
+        ("---\nkind: Ingress\n", 1),
+        ('{\n  "node": {}\n}\n', 1),
+        ("# Production\n\nglobal\n  maxconn 100\n", 3),
+        ("server {\n  listen 80;\n}\n", 1),
     ],
 )
-def test_a_file_of_another_format_is_recognized(text: str, named: str) -> None:
+def test_a_mistake_before_the_first_table_points_to_the_import(text: str, line: int) -> None:
     (fault,) = faults_of(text)
-    assert fault.startswith(f"this looks like {named}, but meshlb reads TOML; `meshlb import FILE`")
+    assert fault.startswith(f"line {line}: not valid TOML: ")
+    assert fault.endswith("convert it with `meshlb import FILE`")
 
 
-def test_toml_with_a_mistake_in_its_first_line_is_not_taken_for_another_format() -> None:
-    (fault,) = faults_of("name: lb-1\n[pool.app]\n")
-    assert fault.startswith("line 1: not valid TOML: ")
+def test_a_mistake_at_the_end_of_the_text_has_its_line() -> None:
+    (fault,) = faults_of("[node]\r\nname = 'a'\r\nzone = [")
+    assert fault == "line 3: not valid TOML: Invalid value at column 9"
 
 
 def test_a_secret_without_quotes_is_not_repeated() -> None:
