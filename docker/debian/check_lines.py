@@ -1,13 +1,15 @@
-"""Exits with 2 if the file in `sys.argv[1]` lacks a required line, or has a wrong one.
+"""Exits with 2 if the file in `sys.argv[1]` lacks a line, has a wrong one, or a wrong encoding.
 
 `preinst` runs before any file of the package is unpacked. So `build` puts this script into it, with
 the source of the two modules of rules in place of their imports. The installed release reads and
 merges the files.
 """
 
+import codecs
 import sys
 import tomllib
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 from typing import Annotated, Any, Literal
 from unittest.mock import patch
@@ -15,10 +17,12 @@ from unittest.mock import patch
 from pydantic import StrictBool, TypeAdapter, ValidationError
 
 from meshlb.config import loader, paths
+from meshlb.config.certificates import dns_challenge, formats
 from meshlb.config.marked_lines import unmarked
 from meshlb.config.required_lines import faults
 from meshlb.config.values.kinds import HEADER_NAME, NetworkList, public_text
 from meshlb.errors import ConfigError
+from meshlb.text import saved_files
 
 MARKED_VALUES: dict[str, tuple[Any, str]] = {
     "client_header": (Literal["X-Forwarded-For", "Forwarded"], '"X-Forwarded-For" or "Forwarded"'),
@@ -73,6 +77,36 @@ def fault_of(name: str, table: dict[str, Any], place: tuple[Any, ...]) -> str | 
     return None
 
 
+def encoding_faults() -> list[str]:
+    """Load the configuration, and return a message for each file that 0.11 no longer reads."""
+    found: dict[Path, str] = {}
+    text_of = saved_files.text_of
+    blocks_in = formats._blocks_in
+
+    def checked_text(path: Path, content: bytes) -> str:
+        if content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)) or b"\0" in content:
+            found[path] = "not valid UTF-8; save the file in that encoding"
+        return text_of(path, content)
+
+    def checked_blocks(path: Path, content: bytes) -> Any:
+        blocks = blocks_in(path, content)
+        is_der = content.startswith(b"\x30") and b"-----BEGIN" not in content
+        is_json_string = len(content.strip().splitlines()) == 1 and b"\\n" in content
+        is_pem = b"-----BEGIN" in content and b"\0" not in content and not is_json_string
+        if blocks and not (is_der or is_pem):
+            found[path] = "is in UTF-16, base64 or JSON; save it as plain PEM in UTF-8"
+        return blocks
+
+    with (
+        patch.object(loader, "text_of", checked_text),
+        patch.object(dns_challenge, "text_of", checked_text),
+        patch.object(formats, "_blocks_in", checked_blocks),
+        suppress(ConfigError),
+    ):
+        loader.load(config)
+    return [f"meshlb: {path}: {fault}" for path, fault in found.items()]
+
+
 # If the installed release cannot read the files either, this fails, and the upgrade goes on.
 old_document = loader.read_merged_document(config)
 try:
@@ -83,4 +117,7 @@ try:
         loader.load(config, extra_check=lambda document, folder: iter(found))
 except ConfigError as error:
     print("\n".join(f"meshlb: {config}: {fault}" for fault in error.faults))
+    sys.exit(2)
+if wrong_encodings := encoding_faults():
+    print("\n".join(wrong_encodings))
     sys.exit(2)

@@ -98,8 +98,8 @@ def parse_or_empty(content: bytes) -> dict[str, Any]:
 
 def pushed_patterns(content: bytes) -> list[str]:
     """Return those `include` patterns of the main file `content` whose files a push carries."""
-    # This search is far faster than parsing. Without the NUL bytes, it also works for UTF-16.
-    if b"include" not in content.replace(b"\0", b""):
+    # This search is far faster than parsing.
+    if b"include" not in content:
         return []
     return [pattern for pattern in patterns_in(parse_or_empty(content)) if is_pushed(pattern)]
 

@@ -29,6 +29,7 @@ node is running. A key that is not listed here is an error.
 [Editors](reloading.md#editors) can complete and explain the options.
 
 Durations need a unit: `ms`, `s`, `m`, `h` or `d`. So do sizes: `B`, `KiB`, `MiB` or `GiB`.
+Text files must be in UTF-8.
 Relative paths start at the directory of the file. A host name may be in any alphabet:
 `bücher.example` stands for `xn--bcher-kva.example`, which browsers send.
 

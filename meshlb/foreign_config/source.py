@@ -4,7 +4,6 @@ Only regular files and standard input are read, because an `include` can name an
 pipe or a device.
 """
 
-import codecs
 import enum
 import re
 import sys
@@ -14,6 +13,7 @@ from typing import Final
 
 from meshlb.errors import MeshlbError
 from meshlb.records import dataclass
+from meshlb.text.saved_files import text_of
 
 FILE_BYTES_MAX: Final = 32 << 20
 """The largest file that is read. Ten thousand Ingress objects have some twenty million bytes."""
@@ -25,14 +25,6 @@ LINE_SHOWN_MAX: Final = 5_000
 """The most characters in a line of an error message, which has to hold the name of a file."""
 
 STDIN: Final = Path("-")
-
-_BYTE_ORDER_MARKS: Final = (
-    (codecs.BOM_UTF8, "utf-8"),
-    (codecs.BOM_UTF32_LE, "utf-32-le"),  # Must precede UTF-16, whose mark it begins with.
-    (codecs.BOM_UTF32_BE, "utf-32-be"),
-    (codecs.BOM_UTF16_LE, "utf-16-le"),
-    (codecs.BOM_UTF16_BE, "utf-16-be"),
-)
 
 
 class SourceKind(enum.StrEnum):
@@ -86,7 +78,8 @@ def read_text(path: Path) -> str:
     """Return the text of a file, or of standard input for `-`, with uniform line endings.
 
     Raises:
-        UnreadableError: the file does not exist, is not a regular one, or is too large.
+        UnreadableError: the file does not exist, is not a regular one, is too large, or is not
+            UTF-8.
     """
     try:
         if path == STDIN:
@@ -103,26 +96,10 @@ def read_text(path: Path) -> str:
         raise UnreadableError(
             f"{path}: is larger than {FILE_BYTES_MAX >> 20} MiB; import it in parts"
         )
-    return re.sub(r"\r\n?", "\n", _decode(content))
-
-
-def _decode(content: bytes) -> str:
-    """Decode a file according to its byte order mark, or else as UTF-16, UTF-8 or Windows-1252.
-
-    UTF-16 occurs because PowerShell writes it with `>`.
-    """
-    for mark, encoding in _BYTE_ORDER_MARKS:
-        if content.startswith(mark):
-            return content[len(mark) :].decode(encoding, errors="replace")
-    # Without a mark, UTF-16 shows by the zero byte that it has in each ASCII character.
-    if b"\0" in content[:4]:
-        return content.decode("utf-16-be" if content[:1] == b"\0" else "utf-16-le", "replace")
     try:
-        return content.decode()
-    except UnicodeDecodeError:
-        # The file predates UTF-8. Such files have non-ASCII letters only in comments, so any
-        # single-byte encoding reads the rest correctly.
-        return content.decode("cp1252", errors="replace")
+        return re.sub(r"\r\n?", "\n", text_of(path, content))
+    except ValueError as error:
+        raise UnreadableError(str(error)) from None
 
 
 # Lines that are typical of each kind of file.

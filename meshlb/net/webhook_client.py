@@ -21,6 +21,7 @@ from meshlb.config.schema.webhook import RECEIVER_URL, RECEIVER_URL_PATTERN, Web
 from meshlb.core.monitoring.webhook_outbox import PostFailure
 from meshlb.net.requests_trust import TrustingAdapter
 from meshlb.text.http_dates import unix_time_of
+from meshlb.text.saved_files import text_of
 
 TIMEOUT_S: Final = 5.0
 """How long the receiver may take to accept the connection, and with HTTP to send anything."""
@@ -177,7 +178,7 @@ def _unreachable(settings: WebhookSettings, error: Exception) -> PostFailure:
 def _read_line(file: Path, pattern: str, expected: str) -> str:
     """Return the one line in `file`; raise a `ValueError` unless it matches `pattern`."""
     # Pushed settings have a `DraftPath`, which would read the draft of a later push or dry run.
-    content = read_content(Path(str(file))).decode("utf-8-sig", "replace").strip()
+    content = text_of(file, read_content(Path(str(file)))).strip()
     if re.fullmatch(pattern, content, re.ASCII) is None:
         raise ValueError(f"{file}: expected one line with {expected}")
     return content

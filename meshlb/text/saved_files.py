@@ -1,25 +1,27 @@
-"""Decodes text files that an editor may have saved with a byte order mark, or in UTF-16.
+"""Decodes text files, which are UTF-8 with or without a byte order mark.
 
 This module imports no other part of meshlb, because every command loads it.
 """
 
-import codecs
 from pathlib import Path
 
 
 def text_of(path: Path, content: bytes) -> str:
-    """Decode `content`, which was read from `path`, as UTF-8 or UTF-16.
+    """Decode `content`, which was read from `path`.
 
     Raises:
         ValueError: it is not valid text; the message names the file and the line.
     """
     try:
-        # Some editors begin a file with a byte order mark, and some then go on in UTF-16.
-        is_utf16 = content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
-        return content.decode("utf-16" if is_utf16 else "utf-8-sig")
+        text = content.decode("utf-8-sig")
     except UnicodeDecodeError as error:
-        # The offset refers to `error.object`, which lacks the byte order mark of UTF-8.
+        # The offset refers to `error.object`, which lacks the byte order mark.
         line = error.object.count(b"\n", 0, error.start) + 1
         raise ValueError(
             f"{path}, line {line}: not valid UTF-8; save the file in that encoding"
         ) from None
+    # UTF-16 without a byte order mark may be valid UTF-8, and would get a misleading error later.
+    if "\0" in text:
+        line = text.count("\n", 0, text.index("\0")) + 1
+        raise ValueError(f"{path}, line {line}: has a NUL byte, as in UTF-16; save it as UTF-8")
+    return text

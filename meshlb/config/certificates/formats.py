@@ -1,12 +1,13 @@
-"""Finds certificates and private keys in files, in all the formats that operators have them in.
+"""Finds certificates and private keys in files, in the formats that the manual lists.
 
-It reads PEM in any layout and text encoding, DER, PKCS#7, PKCS#12 without a password, and all of
-these wrapped in base64. For other content, such as a Java key store, the error says what to do. No
-error message contains a key.
+It reads PEM, DER, PKCS#7, and PKCS#12 without a password. For other content, the error says what to
+do. No error message contains a key.
+
+PEM is split into blocks here, because `x509.load_pem_x509_certificates` silently drops a truncated
+last certificate, and accepts one that is commented out.
 """
 
 import base64
-import binascii
 import os
 import re
 import shlex
@@ -36,7 +37,6 @@ _find_pem_blocks = re.compile(
 ).finditer
 
 _DER_SEQUENCE_TAG: Final = b"\x30"
-_JAVA_KEY_STORE_MAGICS: Final = (b"\xfe\xed\xfe\xed", b"\xce\xce\xce\xce")  # JKS and JCEKS
 # PKCS#12 begins with a SEQUENCE, its length, the INTEGER 3 (the version), and another SEQUENCE.
 _is_pkcs12 = re.compile(rb"\x30[\x80-\x83].{0,3}\x02\x01\x03\x30", re.DOTALL).match
 _RC2_OID: Final = bytes.fromhex("060a2a864886f70d010c0106")
@@ -195,53 +195,32 @@ def _parse_pkcs7(der: bytes) -> list[x509.Certificate]:
 
 
 def _blocks_in(path: Path, content: bytes) -> list[_Block]:
-    """Return the objects in a file, which may be in base64, as vaults and Kubernetes supply it."""
-    return _parse_blocks(path, content) or _parse_blocks(path, _from_base64(_ascii_text(content)))
-
-
-def _parse_blocks(path: Path, content: bytes) -> list[_Block]:
-    """Return the objects in PKCS#12, PEM or DER; raise `ValueError` for a Java key store."""
-    if content.startswith(_JAVA_KEY_STORE_MAGICS):
-        p12_out = _shell_path(path, "-converted.p12")
-        raise ValueError(
-            f"{path}: expected PEM, DER or PKCS#12, but found a Java key store; run `keytool"
-            f" -importkeystore -srckeystore {_shell_path(path)} -destkeystore {p12_out}"
-            f" -deststoretype PKCS12 && openssl pkcs12 -in {p12_out} -nodes -out"
-            f" {_shell_path(path, '-plain.pem')}`, and use that file"
-        )
+    """Return the objects in PKCS#12, DER or PEM."""
     if _is_pkcs12(content):
         return _parse_pkcs12(path, content)
-    return list(_parse_pem(_ascii_text(content))) or _parse_der(content)
+    return _parse_der(content) or _parse_pem(path, content)
 
 
-def _ascii_text(content: bytes) -> str:
-    """Return the ASCII characters of a text in any encoding, or in several, with LF as line end.
+def _parse_pem(path: Path, content: bytes) -> list[_Block]:
+    """Return the PEM blocks in `content`; a damaged one has an empty `der`."""
+    # PEM is ASCII, but any text may stand around its blocks, and joined files may each have a BOM.
+    text = content.decode("ascii", errors="ignore").replace("\r", "\n")
+    blocks = [_pem_block(match) for match in _find_pem_blocks(text)]
+    if blocks and "\0" in text:  # A part in UTF-16 would be missing from the chain.
+        raise ValueError(f"{path}: has a NUL byte, as in UTF-16; save all of it as UTF-8")
+    return blocks
 
-    Dropping NUL and non-ASCII bytes takes care of UTF-16 and of byte order marks.
-    """
-    text = content.replace(b"\0", b"").decode("ascii", errors="ignore").replace("\r", "\n")
-    if "\n" not in text.strip():  # It was copied from a string in JSON.
-        text = text.replace("\\r", "").replace("\\n", "\n")
-    return text
 
-
-def _from_base64(text: str) -> bytes:
-    """Return the bytes that `text` encodes; empty if it is not base64."""
+def _pem_block(match: re.Match[str]) -> _Block:
+    if "Proc-Type: 4,ENCRYPTED" in match["body"]:  # OpenSSL's traditional encrypted key.
+        return _Block(_ENCRYPTED_KEY, b"")
+    if match["end"] is None:
+        return _Block(match["label"], b"", "is cut short: it has no END line")
     try:
-        return base64.b64decode("".join(text.split()), validate=True)
-    except binascii.Error:
-        return b""
-
-
-def _parse_pem(text: str) -> Iterator[_Block]:
-    """Yield the PEM blocks in `text`; one that is not valid base64 has an empty `der`."""
-    for match in _find_pem_blocks(text):
-        if "Proc-Type: 4,ENCRYPTED" in match["body"]:  # OpenSSL's traditional encrypted key.
-            yield _Block(_ENCRYPTED_KEY, b"")
-        elif match["end"] is None:
-            yield _Block(match["label"], b"", "is cut short: it has no END line")
-        else:
-            yield _Block(match["label"], _from_base64(match["body"]))
+        der = base64.b64decode("".join(match["body"].split()), validate=True)
+    except ValueError:
+        return _Block(match["label"], b"", "is damaged: expected only base64 and real line breaks")
+    return _Block(match["label"], der)
 
 
 def _parse_der(content: bytes) -> list[_Block]:
@@ -304,7 +283,10 @@ def _describe_wrong_content(content: bytes, blocks: list[_Block]) -> str:
     if not content.strip():
         return "the file is empty"
     if not blocks:
-        return "found no PEM (a line that begins with -----BEGIN), DER, PKCS#7 or PKCS#12"
+        return (
+            "found no PEM (a line that begins with -----BEGIN), DER, PKCS#7 or PKCS#12; save PEM"
+            " as UTF-8, decode base64 with `base64 -d`, or convert a Java key store with `keytool`"
+        )
     labels = {block.label for block in blocks}
     if any(label.endswith("REQUEST") for label in labels):
         return "found a signing request (CSR); use the certificate that the CA has issued for it"

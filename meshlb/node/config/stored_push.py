@@ -9,17 +9,19 @@ _MAIN = ""
 
 
 def migrated_push(file: PushedFile) -> PushedFile:
-    """Return `file` without the options that this release has removed. This blocks.
+    """Return `file` in a form that this release reads. This blocks.
 
     The result is only for this node's disk; the replicated record stays as it is.
     """
     attachments = file.attachments
-    included = includes.matching_names(attachments, includes.pushed_patterns(file.content))
-    before = {_MAIN: file.content} | {name: attachments[name].content for name in included}
+    before = {_MAIN: file.content} | {
+        name: attached.content for name, attached in attachments.items()
+    }
     after = migrated_files(before, main=_MAIN)
     if after == before:
         return file
-    attachments |= {name: attachments[name]._replace(content=after[name]) for name in included}
+    attachments = {name: attachments[name]._replace(content=after[name]) for name in attachments}
+    included = includes.matching_names(attachments, includes.pushed_patterns(after[_MAIN]))
     migrated = PushedFile.of(
         file.ident,
         after[_MAIN],

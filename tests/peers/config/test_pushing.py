@@ -81,7 +81,7 @@ def test_a_file_reaches_all_nodes_or_none(cluster: PushedCluster, tmp_path: Path
 
     # As Notepad saves it.
     text = cluster.text("s1", "s3").replace("\n", "\r\n")
-    assert cluster.push(text, encoding="utf-16").returncode == 0
+    assert cluster.push(text, encoding="utf-8-sig").returncode == 0
     assert cluster.all_have_backends("s1", "s3")
 
 

@@ -1,14 +1,18 @@
 """A cluster of 0.10.0 whose file needs a new line serves its clients through every step."""
 
 import asyncio
+import base64
+import json
 import shutil
 import socket
+import ssl
 import subprocess
 import sys
 from pathlib import Path
 
 from meshlb.config import load
 from meshlb.errors import ConfigError
+from tests.fakes.certificates import Authority
 from tests.peers.harness.child import REPOSITORY, wait_until
 from tests.peers.harness.commands import meshlb
 from tests.peers.harness.history import RELEASES, extract
@@ -119,9 +123,28 @@ def test_the_package_refuses_the_marked_lines_that_the_node_would(tmp_path: Path
         udp: True,
         **{f"{udp}\n{line}": False for line in ONCE_TOLERATED},
     }
+    contents = {text.encode(): is_right for text, is_right in texts.items()}
+    contents |= {start.encode("utf-8-sig"): True, start.encode("utf-16"): False}
+
+    files = Authority(tmp_path).sign("localhost")
+    pem = files.cert.read_text()
+    certificates = {
+        pem.encode("utf-8-sig"): True,
+        ssl.PEM_cert_to_DER_cert(pem): True,
+        pem.encode("utf-16"): False,
+        base64.b64encode(pem.encode()): False,
+        json.dumps(pem).encode(): False,
+    }
+    for number, (certificate, is_right) in enumerate(certificates.items()):
+        (tmp_path / f"{number}.crt").write_bytes(certificate)
+        tls = f'tls = {{ cert = "{number}.crt", key = "{files.key}" }}'
+        contents[(start + tls).encode()] = is_right
+    (tmp_path / "token").write_text("a-token-that-is-long-enough-for-a-node", "utf-16")
+    contents[f'[admin]\ntoken_file = "token"\n{start}'.encode()] = False
+
     config = tmp_path / "node.toml"
-    for text, is_right in texts.items():
-        config.write_text(text)
+    for text, is_right in contents.items():
+        config.write_bytes(text)
         try:
             load(config)
         except ConfigError:

@@ -85,7 +85,7 @@ def test_the_draft_of_another_push_cannot_hide_a_command(folder: Path, on_disk: 
     check_push(before, after, config, [])
 
 
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig"])
 def test_an_invitation_loses_the_command(encoding: str) -> None:
     text = '[node]\n  dns_command = "/hook" # ours\nzone = "a"\n'
     assert without_command("own.toml", text.encode(encoding)) == b'[node]\nzone = "a"\n'

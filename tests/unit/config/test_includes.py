@@ -34,7 +34,9 @@ def test_routes_are_added_by_pattern_and_name_and_leftovers_are_ignored(tmp_path
         (folder / "conf.d" / name).write_text("broken")
     (folder / "teams/d").mkdir(parents=True)
     (folder / "teams/README").touch()
-    (folder / "teams/d/web.toml").write_bytes(team_file("d").replace("\n", "\r\n").encode("utf-16"))
+    (folder / "teams/d/web.toml").write_bytes(
+        team_file("d").replace("\n", "\r\n").encode("utf-8-sig")
+    )
     assert [each.pool for each in load(config).listeners[0].routes] == [*"cdab"]
 
 

@@ -25,7 +25,7 @@ secrets = ["{SECRET}"]
 
 def in_two_files(folder: Path, own: str, common: str = COMMON) -> Path:
     (folder / "node.toml").write_text(common)
-    (folder / "own.toml").write_bytes(own.encode("utf-16"))
+    (folder / "own.toml").write_bytes(own.encode("utf-8-sig"))
     return folder / "node.toml"
 
 

@@ -7,7 +7,10 @@ import pytest
 
 from meshlb.config import parse
 from meshlb.config.stored_files import migrated_files
+from meshlb.core.configuration.common_file import AttachedFile, PushedFile
 from meshlb.errors import ConfigError
+from meshlb.model import NodeName
+from meshlb.node.config.stored_push import migrated_push
 from tests.unit.config.samples import ONCE_TOLERATED
 
 POOL = '[pool.app]\nhealth = false\nbackend = [{ name = "a", address = "127.0.0.1:9" }]\n'
@@ -70,3 +73,34 @@ def test_a_listener_in_another_file_has_the_protocol_of_the_main_one() -> None:
     own = b'[[listener]]\nname = "a"\nmax_connections = 5\n'
     files = {"own": own + b"[listener.headers]\n", "node.toml": UDP.encode(), "key": b"\xff\0"}
     assert migrated_files(files, main="node.toml") == files | {"own": own}
+
+
+def test_utf_16_is_converted_in_the_files_that_a_node_parses_but_not_in_pages() -> None:
+    texts = {
+        "node.toml": 'include = ["conf.d/*.toml"]\n[node]\nown_file = "./own.toml"\n',
+        "conf.d/a.toml": '[[listener]]\nroutes = [{ users_file = "users", file = "busy.html" }]',
+        "own.toml": '[admin]\ntoken_file = "/etc/meshlb/token"  # schön\n',
+        "users": "ann:hash\n",
+        "token": "secret\r\n",
+    }
+    page = {"busy.html": "<p>Busy</p>".encode("utf-16")}
+    stored = {name: text.encode("utf-16") for name, text in texts.items()} | page
+    expected = {name: text.encode() for name, text in texts.items()} | page
+    assert migrated_files(stored, main="node.toml") == expected
+
+
+def test_a_stored_push_in_utf_16_equals_the_same_push_in_utf_8() -> None:
+    def push(encoding: str) -> PushedFile:
+        main = 'include = ["a.toml"]\n[[listener]]\nroutes = [{ users_file = "users" }]\n'
+        texts = {"a.toml": POOL, "users": "ann:hash\n"}
+        attached = {name: AttachedFile(text.encode(encoding), 1) for name, text in texts.items()}
+        return PushedFile.of(
+            bytes(16),
+            main.encode(encoding),
+            by="ann",
+            asked=NodeName("lb1"),
+            attachments=attached,
+            included=["a.toml"],
+        )
+
+    assert migrated_push(push("utf-16")) == push("utf-8")

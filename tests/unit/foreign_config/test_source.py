@@ -26,19 +26,21 @@ TEXT = "# Bär\nserver {\n}\n"
     [
         TEXT.encode(),
         TEXT.encode("utf-8-sig"),
-        TEXT.encode("utf-16"),
-        TEXT.encode("utf-16-le"),
-        TEXT.encode("utf-16-be"),
-        TEXT.encode("utf-32"),
-        TEXT.encode("cp1252"),
         TEXT.replace("\n", "\r\n").encode(),
         TEXT.replace("\n", "\r").encode(),
     ],
-    ids=["utf-8", "bom", "utf-16", "le", "be", "utf-32", "cp1252", "crlf", "cr"],
+    ids=["utf-8", "bom", "crlf", "cr"],
 )
-def test_a_file_is_read_however_it_was_saved(saved: bytes, tmp_path: Path) -> None:
+def test_utf8_is_read_with_any_line_endings(saved: bytes, tmp_path: Path) -> None:
     (tmp_path / "file").write_bytes(saved)
     assert read_text(tmp_path / "file") == TEXT
+
+
+@pytest.mark.parametrize("encoding", ["utf-16", "utf-16-le", "utf-32", "cp1252"])
+def test_another_encoding_is_refused_with_the_file_and_line(encoding: str, tmp_path: Path) -> None:
+    (tmp_path / "file").write_text(TEXT, encoding)
+    with pytest.raises(UnreadableError, match=f"^{tmp_path}/file, line 1: not valid UTF-8"):
+        read_text(tmp_path / "file")
 
 
 def test_only_files_of_a_sensible_size_are_read(

@@ -8,17 +8,15 @@ from meshlb.text.saved_files import text_of
 FILE = Path("token")
 
 
-@pytest.mark.parametrize(
-    "saved",
-    [
-        "schön".encode(),
-        codecs.BOM_UTF8 + "schön".encode(),
-        codecs.BOM_UTF16_LE + "schön".encode("utf-16-le"),
-        codecs.BOM_UTF16_BE + "schön".encode("utf-16-be"),
-    ],
-)
-def test_a_text_is_read_as_any_editor_saves_it(saved: bytes) -> None:
-    assert text_of(FILE, saved) == "schön"
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig"])
+def test_a_text_is_read_with_or_without_a_byte_order_mark(encoding: str) -> None:
+    assert text_of(FILE, "schön".encode(encoding)) == "schön"
+
+
+@pytest.mark.parametrize("encoding", ["utf-16", "utf-16-le", "utf-16-be", "utf-32"])
+def test_a_wide_encoding_is_refused_even_if_it_is_valid_utf8(encoding: str) -> None:
+    with pytest.raises(ValueError, match=r"^token, line 1: .*UTF-8"):
+        text_of(FILE, "plain".encode(encoding))
 
 
 def test_invalid_utf8_is_reported_with_its_line() -> None:

@@ -23,10 +23,9 @@ TABLE = HEAD + ENTRIES
     [
         f"{SERVERS}{TABLE}".strip().encode(),
         f"{TABLE}\n{SERVERS}".replace("\n", " \r\n  ").encode("utf-8-sig"),
-        f"{SERVERS}{TABLE}".encode("utf-16"),
         f"$ socat - admin.sock\nprompt\n> {SERVERS}> {TABLE}\n> quit\n$ ".encode(),
     ],
-    ids=["no-last-newline", "indented", "utf-16", "terminal"],
+    ids=["no-last-newline", "indented", "terminal"],
 )
 def test_a_table_is_read_however_it_was_saved(saved: bytes) -> None:
     table = read_table(BytesIO(saved), "file")

@@ -195,7 +195,7 @@ def test_join_refuses_a_token_that_has_expired(invoke, tmp_path):
 
 
 def test_join_adapts_the_own_file_or_else_the_main_file():
-    common = (0o664, '[node]\nown_file = "own.toml"\n'.encode("utf-16"))
+    common = (0o664, '[node]\nown_file = "own.toml"\n'.encode("utf-8-sig"))
     files = InvitationFiles(
         "10.0.0.1", "node.toml", {"node.toml": common, "own.toml": (0o644, b"")}
     )
@@ -298,7 +298,7 @@ def test_a_shared_redis_key_travels_unless_it_is_also_the_members_own(tmp_path: 
     (tmp_path / "redis.key").write_text((tmp_path / "own.key").read_text(), newline="\r\n")
     assert {*collect_node_files(config, "10.0.0.1").content} == {"node.toml"}
     both = new_authority().key.decode() + (tmp_path / "own.key").read_text()
-    for encoding in ("ascii", "utf-16"):
+    for encoding in ("ascii", "utf-8-sig"):
         (tmp_path / "redis.key").write_text(both, encoding)
         assert {*collect_node_files(config, "10.0.0.1").content} == {"node.toml"}
 

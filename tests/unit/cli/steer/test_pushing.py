@@ -14,7 +14,7 @@ from tests.unit.cli.conftest import Invoke
 
 @pytest.fixture
 def file(tmp_path: Path) -> str:
-    (tmp_path / "node.toml").write_bytes("[node]\r\n".encode("utf-16"))
+    (tmp_path / "node.toml").write_bytes("[node]\r\n".encode("utf-8-sig"))
     return str(tmp_path / "node.toml")
 
 

@@ -14,6 +14,7 @@ from hypothesis import strategies as st
 from meshlb.config.certificates.formats import certificates_in, key_in
 from meshlb.config.certificates.loading import Authorities, load_certificate, read_key, trusting
 from meshlb.config.drafts import DraftPath, NewFile, drafts
+from meshlb.config.stored_files import migrated_files
 from meshlb.net.tls.made_certificates import self_signed
 from meshlb.net.tls.resumption_trial import connect
 from tests.fakes.certificates import Authority
@@ -21,6 +22,7 @@ from tests.fakes.certificates import Authority
 pytestmark = pytest.mark.skipif(shutil.which("openssl") is None, reason="needs openssl")
 
 CHAIN = "cat shop.pem middle.pem"
+AS_JSON = r"sed 's/$/\\n/' | tr -d '\n'"
 PKCS12 = "openssl pkcs12 -export -in shop.pem -inkey shop.key -certfile middle.pem"
 
 
@@ -56,15 +58,11 @@ def shake_hands(cert: Path, key: Path, ca: Path) -> None:
         "sed 's/$/\\r/'",
         "sed 's/^/    /'",
         "sed G",
-        "sed 's/$/\\\\n/' | tr -d '\\n'",
         "sed 's/^-----BEGIN/\\xef\\xbb\\xbf&/'",
         "sed 's/^-----BEGIN/f\\xfcr den Shop\\n&/'",
-        "iconv -t UTF-16",
-        "iconv -t UTF-16BE",
-        "base64",
     ],
 )
-def test_pem_works_in_any_layout_and_encoding(folder: Path, change: str) -> None:
+def test_pem_works_in_any_layout_and_with_any_comment(folder: Path, change: str) -> None:
     shake_hands(
         made(folder, "cert", f"{CHAIN} | {change}"),
         made(folder, "key", f"cat shop.key | {change}"),
@@ -85,11 +83,27 @@ def test_pem_works_in_any_layout_and_encoding(folder: Path, change: str) -> None
             "openssl crl2pkcs7 -nocrl -certfile root.pem -outform DER",
         ),
         (f"{PKCS12} -passout pass:", "cat cert", "openssl x509 -in root.pem -addtrust serverAuth"),
-        (f"{PKCS12} -passout pass: | base64", "cat cert", "cat root.pem"),
     ],
 )
 def test_other_orders_and_formats_work(folder: Path, cert: str, key: str, ca: str) -> None:
     shake_hands(made(folder, "cert", cert), made(folder, "key", key), made(folder, "ca", ca))
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        f"cat shop.key shop.pem middle.pem | {change}"
+        for change in ("iconv -t UTF-16", "iconv -t UTF-16BE", "base64", AS_JSON)
+    ]
+    + [f"{PKCS12} -passout pass: | base64", f"{PKCS12} -passout pass:"],
+)
+def test_a_stored_file_that_0_10_0_has_read_works_after_its_migration(
+    folder: Path, command: str
+) -> None:
+    stored = made(folder, "site", command)
+    files = {"node.toml": b'[[listener]]\ntls = { cert = "site" }', "site": stored.read_bytes()}
+    stored.write_bytes(migrated_files(files, main="node.toml")["site"])
+    shake_hands(stored, stored, folder / "root.pem")
 
 
 @pytest.mark.parametrize(
@@ -132,7 +146,11 @@ def test_the_command_for_a_pushed_file_is_for_the_folder_that_it_came_from(folde
         ("cat shop.key", "cat shop.key", "cert: .* a private key, which belongs in `key`"),
         ("openssl req -new -key shop.key -subj /CN=shop", "cat shop.key", "cert: .* signing req"),
         (CHAIN, "openssl pkey -in shop.key -pubout", "key: .* found only PUBLIC KEY"),
-        ("printf '\\376\\355\\376\\355'", "cat shop.key", "cert: .* `keytool -importkeystore"),
+        ("printf '\\376\\355\\376\\355'", "cat shop.key", "cert: .* key store with `keytool`"),
+        (f"{CHAIN} | base64", "cat shop.key", "cert: .* decode base64"),
+        (f"{CHAIN} | iconv -t UTF-16", "cat shop.key", "cert: .* as UTF-8"),
+        ("cat shop.pem; iconv -t UTF-16 middle.pem", "cat shop.key", "cert: has a NUL byte"),
+        (f"{CHAIN} | {AS_JSON}", "cat shop.key", "cert: certificate 1 .* real line breaks"),
     ],
 )
 def test_a_file_that_cannot_work_is_named_with_the_cause(
