@@ -1,22 +1,23 @@
 """The two programs that the gate compares: releases, commits or checkouts, with their C parts."""
 
-import compileall
 import shutil
 import subprocess
 from dataclasses import dataclass
 from pathlib import Path
 
 from tests.peers.harness import history
-from tests.peers.harness.c_part import MODULE, module_of
+from tests.peers.harness.c_part import module_of, module_path
 from tests.peers.harness.child import REPOSITORY
+from tests.peers.harness.pythons import PYTHON_FILE, python_for_source
 
 
 @dataclass(frozen=True, slots=True)
 class Program:
-    """A source tree, and the module that was compiled from its C files."""
+    """A source tree, its Python, and the module that was compiled from its C files."""
 
     name: str
     source: Path
+    python: str
     module: Path
 
     @classmethod
@@ -26,17 +27,19 @@ class Program:
             source = history.compiled(history.RELEASES[name])
         elif Path(name, "setup.py").exists():
             source = Path(name).resolve()
-            compileall.compile_dir(source / "meshlb", quiet=2)
             name = "checkout" if source == REPOSITORY.resolve() else name
         else:
             source = history.compiled(_commit(name))
-        return cls(name, source, module_of(name, source))
+        python = python_for_source(source)
+        subprocess.run([python, "-m", "compileall", "-qq", source / "meshlb"], check=True)
+        return cls(name, source, python, module_of(name, source, python))
 
     def install(self, folder: Path) -> None:
         """Copy the program, so that releases and checkouts start in the same way."""
         ignored = shutil.ignore_patterns("*.so", "*.pyc.*")  # Others may be writing bytecode.
         shutil.copytree(self.source / "meshlb", folder / "meshlb", ignore=ignored)
-        shutil.copy(self.module, folder / MODULE)
+        shutil.copy(self.module, folder / module_path(self.python))
+        (folder / PYTHON_FILE).write_text(f"{self.python}\n")
 
 
 def _commit(name: str) -> str:

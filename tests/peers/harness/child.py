@@ -14,6 +14,7 @@ from typing import IO, ClassVar
 from tests import contained_bugs
 from tests.peers.harness.loaded import REPOSITORY, Forked, Loader, can_fork
 from tests.peers.harness.place import LOOPBACK, Place
+from tests.peers.harness.pythons import python_of
 
 PYTHON = sys.executable
 
@@ -100,7 +101,7 @@ class Child:
         if self.cwd == REPOSITORY and not early:
             return self.loaders[sum(self.name.encode()) % len(self.loaders)]
         kept, key = self.special_loaders, (self.cwd, *sorted(early.items()))
-        loader = kept.pop(key, None) or Loader(self.cwd, early)
+        loader = kept.pop(key, None) or Loader(self.cwd, early, python=python_of(self.cwd))
         for idle in [each for each in kept if kept[each].is_idle()][:-IDLE_LOADERS_MAX]:
             kept.pop(idle).close()
         kept[key] = loader
@@ -119,9 +120,11 @@ class Child:
             wrapper += ["nsenter", f"--mount={self.mounts}", f"--wdns={self.cwd}"]
         if self._core is not None:
             wrapper += ["taskset", "--cpu-list", str(self._core)]
+        python = python_of(self.cwd)
+        argv = [python if word == PYTHON else word for word in self._argv]
         with self.place.entered():
             return subprocess.Popen(
-                [*wrapper, *self._argv],
+                [*wrapper, *argv],
                 cwd=self.cwd,
                 env={**os.environ, **self._env},
                 stdin=subprocess.DEVNULL,

@@ -7,10 +7,11 @@ from functools import cache
 from pathlib import Path
 from tempfile import TemporaryFile
 
-from tests.peers.harness.child import PATIENCE_S, PYTHON, REPOSITORY, Child
+from tests.peers.harness.child import PATIENCE_S, REPOSITORY, Child
 from tests.peers.harness.loaded import Loader
 from tests.peers.harness.mesh import Node
 from tests.peers.harness.place import LOOPBACK, Place
+from tests.peers.harness.pythons import python_of
 
 
 def meshlb(
@@ -71,10 +72,10 @@ print(json.dumps(said))
 """
 
 
-def outputs(*commands: Sequence[str], folder: Path = REPOSITORY, python: str = PYTHON) -> list[str]:
+def outputs(*commands: Sequence[str], folder: Path = REPOSITORY, python: str = "") -> list[str]:
     """What commands of another program or Python say, one after the other; each has to succeed."""
     done = subprocess.run(
-        [python, "-c", _PROGRAM],
+        [python or python_of(folder), "-c", _PROGRAM],
         cwd=folder,
         input=json.dumps(commands),
         capture_output=True,

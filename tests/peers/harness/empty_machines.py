@@ -11,6 +11,7 @@ from tests.peers.harness.child import PYTHON, Child, wait_until
 from tests.peers.harness.commands import command
 from tests.peers.harness.history import RELEASES, with_bytecode
 from tests.peers.harness.network import Host
+from tests.peers.harness.pythons import python_of
 
 INIT = ("init", "--listen", "8080", "--backend", "127.0.0.1:9001")
 STATUS_PAGE = """
@@ -42,10 +43,11 @@ class EmptyMachine:
     def set_up_as_0_10_0(self, *words: str) -> str:
         """Do as `set_up` with the `meshlb init` of 0.10.0, whose admin API has no TLS."""
         where = ("--folder", str(self.folder), "--address", self.host.address)
+        released = with_bytecode(RELEASES["0.10.0"])
         with self.host.entered():
             done = subprocess.run(
-                [PYTHON, "-m", "meshlb", *words, *where],
-                cwd=with_bytecode(RELEASES["0.10.0"]),
+                [python_of(released), "-m", "meshlb", *words, *where],
+                cwd=released,
                 capture_output=True,
                 text=True,
             )

@@ -1,6 +1,5 @@
 """The program as it was, out of the history of this repository."""
 
-import compileall
 import fcntl
 import shutil
 import subprocess
@@ -10,6 +9,7 @@ import pytest
 
 from tests.peers.harness.c_part import add_module
 from tests.peers.harness.child import HISTORY, REPOSITORY
+from tests.peers.harness.pythons import PYTHON_FILE, python_for_source, python_of
 
 RELEASES = {"0.10.0": "f92d455a"}
 """The commit of each release that this program works with."""
@@ -42,7 +42,7 @@ def compiled(commit: str) -> Path:
     """
     program = with_bytecode(commit)
     if commit == RELEASES[LATEST_RELEASE]:
-        add_module(LATEST_RELEASE, program, program)
+        add_module(LATEST_RELEASE, program, program, python_of(program))
     return program
 
 
@@ -52,15 +52,18 @@ def with_bytecode(commit: str) -> Path:
     HISTORY.mkdir(parents=True, exist_ok=True)
     with (HISTORY / "lock").open("w") as one_at_a_time:
         fcntl.flock(one_at_a_time, fcntl.LOCK_EX)
-        if made.exists():
+        if (made / PYTHON_FILE).exists():
             return made
         archive = subprocess.run(
             ["git", "archive", commit], cwd=REPOSITORY, capture_output=True, check=False
         )
         if archive.returncode != 0:
             pytest.skip(f"the history of this checkout does not go back to {commit[:7]}")
-        shutil.rmtree(half, ignore_errors=True)  # A run may have been ended while it made one.
+        for unfinished in (half, made):  # A run may have been ended while it made one.
+            shutil.rmtree(unfinished, ignore_errors=True)
         half.mkdir()
         subprocess.run(["tar", "--extract"], cwd=half, input=archive.stdout, check=True)
-        compileall.compile_dir(half / "meshlb", quiet=2)
+        python = python_for_source(half)
+        (half / PYTHON_FILE).write_text(f"{python}\n")
+        subprocess.run([python, "-m", "compileall", "-qq", half / "meshlb"], check=True)
         return half.rename(made)

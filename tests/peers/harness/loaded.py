@@ -2,8 +2,11 @@
 
 Loading takes most of the CPU time of a start, and tests start many hundred processes. `Loader` is
 the side of the tests; as a program this is the process that forks. That process may load an
-earlier release, so this module imports nothing of the repository at its top.
+earlier release, so this module imports nothing of the repository at its top, and runs on that
+release's Python.
 """
+
+from __future__ import annotations
 
 import atexit
 import ctypes
@@ -55,13 +58,11 @@ RELEASE_MODULES: Final = (
     "meshlb.admin.api",
     "meshlb.admin.serve",
     "meshlb.cli.run",
-    "meshlb.node.admin.api",
-    "meshlb.node.process",
     "meshlb.lifecycle.process",
     "meshlb.node.values",
     "meshlb.redis.clients.server",
 )
-"""The most expensive modules of earlier releases, each of which has only some of them."""
+"""The most expensive modules of an earlier release."""
 
 NODE_COMMANDS: Final = {"run", "proxy"}
 """These end with Python's whole clean-up, in which the compiled part might crash."""
@@ -84,20 +85,26 @@ class Loader:
     """A process that has loaded the program, and forks when told to; it ends with this one."""
 
     def __init__(
-        self, folder: Path, env: Mapping[str, str] | None = None, *, new_sessions: bool = False
+        self,
+        folder: Path,
+        env: Mapping[str, str] | None = None,
+        *,
+        python: str = sys.executable,
+        new_sessions: bool = False,
     ) -> None:
         """Start it with more variables; it loads the meshlb in `folder`, and runs there.
 
         With `new_sessions`, each program gets its own session, as under systemd. Otherwise a kernel
         with autogroups gives all of them together only one share of the CPU.
         """
+        self._python = python
         self._new_sessions = new_sessions
         self._programs: list[Forked] = []
         self._sock, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         self._lock = threading.Lock()
         with theirs:
             self._process = subprocess.Popen(
-                [sys.executable, "-P", __file__, str(theirs.fileno())],
+                [python, "-P", __file__, str(theirs.fileno())],
                 cwd=folder,
                 env={**os.environ, **(env or {})},
                 stdin=subprocess.DEVNULL,
@@ -118,7 +125,7 @@ class Loader:
 
         `streams` are its input, its output and its errors.
         """
-        order = {"argv": [sys.executable, *argv], "env": dict(env), "core": core}
+        order = {"argv": [self._python, *argv], "env": dict(env), "core": core}
         order["new_session"] = self._new_sessions
         files = [*(stream.fileno() for stream in streams), *namespaces]
         self._programs.append(program := Forked(self, int(self.ask(order, files))))
@@ -267,10 +274,7 @@ def load_checkout() -> None:
 
 def load_release() -> None:
     for name in RELEASE_MODULES:
-        # For a module that the release lacks, Python would find the one of this checkout.
-        path = Path(*name.split("."))
-        if path.parts[0] != "meshlb" or path.is_dir() or path.with_suffix(".py").exists():
-            import_module(name)
+        import_module(name)
 
 
 def run_meshlb() -> None:

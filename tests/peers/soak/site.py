@@ -13,10 +13,11 @@ from typing import Any
 
 from tests.fakes.certificates import DAY, Authority, Files
 from tests.peers.harness.backends import tool
-from tests.peers.harness.child import PYTHON, Child, end_successors, wait_until
+from tests.peers.harness.child import Child, end_successors, wait_until
 from tests.peers.harness.http import Door
 from tests.peers.harness.mesh import Node, alive, new_secret
 from tests.peers.harness.ports import free_port
+from tests.peers.harness.pythons import python_of
 from tests.peers.harness.upgrades import is_there, node_is_ready
 from tests.peers.protocols.cell import lines
 from tests.peers.protocols.clients import SERVER_NAME
@@ -222,5 +223,6 @@ def kill(node: Node) -> None:
         with suppress(ProcessLookupError):
             os.kill(pid, signal.SIGKILL)
     node.kill()
-    end_successors(node.folder, program=PYTHON)  # Somebody may be reading the node's log.
+    # Somebody may be reading the node's log, so only Python is ended.
+    end_successors(node.folder, program=python_of(node.cwd))
     wait_until(lambda: not any(map(is_there, pids)), f"the processes of {node.name} have ended")

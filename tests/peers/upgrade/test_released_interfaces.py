@@ -12,10 +12,11 @@ import pytest
 
 from meshlb.config import parse
 from tests.peers.conftest import StartBackends
-from tests.peers.harness.child import PYTHON, REPOSITORY, wait_until
+from tests.peers.harness.child import REPOSITORY, wait_until
 from tests.peers.harness.commands import outputs
 from tests.peers.harness.history import LATEST_RELEASE, RELEASES, compiled
 from tests.peers.harness.mesh import Mesh, Node, Plan, new_secret
+from tests.peers.harness.pythons import python_of
 from tests.peers.harness.sessions import ask_anybody
 
 KEYS = [f"key-{number}" for number in range(50)]
@@ -87,7 +88,7 @@ def test_configurations_of_the_released_manual_are_good(released: Path) -> None:
     texts = [text for each in pages for text in blocks(each) if not REMOVED.search(text)]
     texts.append((released / "docker" / "node.toml").read_text())
     said = subprocess.run(
-        [PYTHON, "-c", JUDGE],
+        [python_of(released), "-c", JUDGE],
         cwd=released,
         input=json.dumps(texts),
         capture_output=True,
@@ -164,7 +165,11 @@ def options(folder: Path, commands: set[str]) -> dict[str, set[str]]:
     # They share a process, in which `run` would keep the later ones from importing rich.
     ordered = sorted(commands, key=lambda command: (command == "run", command))
     said = subprocess.run(
-        [PYTHON, "-c", HELP, *ordered], cwd=folder, capture_output=True, text=True, check=True
+        [python_of(folder), "-c", HELP, *ordered],
+        cwd=folder,
+        capture_output=True,
+        text=True,
+        check=True,
     ).stdout
     return {
         command: set(re.findall(r"--[a-z][a-z-]+", text))

@@ -7,14 +7,16 @@ from pathlib import Path
 from meshlb.cli.backup.archive import read_config_files
 from tests.peers.config.pushed_cluster import PushedCluster
 from tests.peers.conftest import StartBackends
-from tests.peers.harness.child import PYTHON, REPOSITORY, wait_until
+from tests.peers.harness.child import REPOSITORY, wait_until
 from tests.peers.harness.history import RELEASES, compiled
 from tests.peers.harness.mesh import Node, new_secret
+from tests.peers.harness.pythons import python_of
 
 
 def old_command(node: Node, *words: object) -> None:
-    command = [PYTHON, "-m", "meshlb", *words, f"--admin=127.0.0.1:{node.admin_port}"]
-    subprocess.run(command, cwd=compiled(RELEASES["0.10.0"]), check=True)
+    released = compiled(RELEASES["0.10.0"])
+    command = [python_of(released), "-m", "meshlb", *words, f"--admin=127.0.0.1:{node.admin_port}"]
+    subprocess.run(command, cwd=released, check=True)
 
 
 def test_a_node_that_has_missed_a_push_and_a_restore_get_the_migrated_file(

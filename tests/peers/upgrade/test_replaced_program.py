@@ -23,6 +23,7 @@ from tests.peers.harness.history import (
 )
 from tests.peers.harness.mesh import Mesh, Node, Plan, new_secret
 from tests.peers.harness.ports import free_port
+from tests.peers.harness.pythons import python_of
 from tests.peers.harness.upgrades import upgraded
 
 SCRIPT = "return redis.call('GET', KEYS[1])"
@@ -78,6 +79,10 @@ files = "{node.folder / "public"}"
     return f"https://127.0.0.1:{port}/page.txt"
 
 
+def interpreter_of(node: Node) -> Path:
+    return Path(f"/proc/{node.status()['pid']}/exe").readlink()
+
+
 def fetch(url: str) -> bytes:
     context = unverified()
     with urllib.request.urlopen(url, context=context, timeout=60) as response:
@@ -93,26 +98,30 @@ def test_this_release_is_installed_over_an_earlier_one_and_back(
     mesh, node = started(plan, earlier, tmp_path)
     with mesh.redis(node) as redis:
         redis.set("session", "cart")
+        old_python = interpreter_of(node)
         installer(REPOSITORY, node.cwd)
         assert fetch(add_site_with_tls(node)) == b"page"
         assert redis.eval(SCRIPT, 1, "session") == "cart"
         asyncio.run(upgraded(node))
         assert node.status()["version"] != LATEST_RELEASE
+        assert interpreter_of(node) == Path(PYTHON).resolve()
         assert redis.get("session") == "cart"
         installer(earlier, node.cwd)
         asyncio.run(upgraded(node))
         assert node.status()["version"] == LATEST_RELEASE
+        assert interpreter_of(node) == old_python == Path(python_of(earlier)).resolve()
     with mesh.redis(node) as redis:
         assert redis.get("session") == "cart"
     assert "Traceback" not in node.output()
 
 
-@pytest.mark.skipif(not can_compile(), reason="there is no C compiler, or no Python.h")
 def test_the_latest_release_runs_with_its_c_part(tmp_path: Path) -> None:
     mesh = Mesh(
         tmp_path, Plan(tables=lambda _: "", secret=new_secret(), redis_port=free_port()), size=2
     )
     commit = RELEASES[LATEST_RELEASE]
+    if not can_compile(python_of(compiled(commit))):
+        pytest.skip("there is no C compiler, or no Python.h")
     programs = compiled(commit), extract(commit, tmp_path / "site", "meshlb")
     for node, program in zip(mesh.nodes, programs, strict=True):
         node.cwd = program

@@ -4,7 +4,6 @@ import asyncio
 import shutil
 import socket
 import subprocess
-import sys
 from pathlib import Path
 
 from meshlb.config import load
@@ -13,6 +12,7 @@ from tests.peers.harness.child import REPOSITORY, wait_until
 from tests.peers.harness.commands import meshlb
 from tests.peers.harness.history import RELEASES, extract
 from tests.peers.harness.mesh import START_PATIENCE_S, Mesh, Node, Plan, new_secret, replace_in_file
+from tests.peers.harness.pythons import python_of
 from tests.peers.harness.upgrades import upgraded
 from tests.unit.config.samples import ONCE_TOLERATED
 
@@ -128,6 +128,6 @@ def test_the_package_refuses_the_marked_lines_that_the_node_would(tmp_path: Path
             assert not is_right, text
         else:
             assert is_right, text
-        command = sys.executable, "-c", script, str(config)
+        command = python_of(installed), "-c", script, str(config)
         done = subprocess.run(command, cwd=installed, capture_output=True, text=True, check=False)
         assert (done.returncode, done.stderr) == (0 if is_right else 2, ""), text

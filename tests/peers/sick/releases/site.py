@@ -11,6 +11,7 @@ from tests.peers.harness.child import REPOSITORY, wait_until
 from tests.peers.harness.history import RELEASES, compiled
 from tests.peers.harness.loaded import Loader
 from tests.peers.harness.mesh import Mesh, Node
+from tests.peers.harness.pythons import python_of
 from tests.peers.sick.releases import shop
 from tests.peers.sick.releases.users import Users
 from tests.peers.sick.releases.verdicts import CHECKOUT
@@ -36,9 +37,9 @@ class Program:
         folder = REPOSITORY
         if version != CHECKOUT:
             folder = compiled(RELEASES[version])
-            add_module(version, folder, folder)
+            add_module(version, folder, folder, python_of(folder))
         self.unit = (folder / "docs" / "meshlb.service").read_text()
-        self.loader = Loader(folder, new_sessions=True)
+        self.loader = Loader(folder, python=python_of(folder), new_sessions=True)
 
 
 class ReleaseSite(SickSite):
