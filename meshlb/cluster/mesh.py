@@ -386,16 +386,16 @@ class Mesh(TombstoneKeeper):
 
         Its voters also determine whether this node is in the majority for pins.
         """
-        self.on_forgotten.subscribe(values.give_up_voter)
+        self.on_forgotten.subscribe(values.rounds.give_up_voter)
         if self._member is None:
             # A node without a cluster is a majority by itself, and may become the first voter.
             me = frozenset({self.name})
-            values.receive(MembersChanged(me, 1, may_found=True, has_majority=True))
+            values.rounds.receive(MembersChanged(me, 1, may_found=True, has_majority=True))
         else:
             dispatcher = self._member.dispatcher
-            values.on_voters.subscribe(dispatcher.on_voters_changed)
+            values.rounds.on_voters.subscribe(dispatcher.on_voters_changed)
             dispatcher.consensus.bind(values.consensus)
-            dispatcher.value_peers.begin(values.receive)
+            dispatcher.value_peers.begin(values.rounds.receive)
             dispatcher.on_voters_changed(values.consensus.voters)
 
     def use_zones(self, zones: MemberZones) -> None:

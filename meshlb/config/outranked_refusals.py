@@ -15,7 +15,7 @@ from typing import Final
 from meshlb.config.schema import RouteSettings, Settings
 from meshlb.config.schema.declarations import keys_in_use
 from meshlb.config.schema.route import FURTHER_CONDITIONS
-from meshlb.core.access.networks import Networks
+from meshlb.core.networks import Networks
 from meshlb.core.protocols.http import path_patterns
 
 _PATTERN_FOR_ALL_PATHS: Final = "/**"

@@ -29,7 +29,7 @@ from meshlb.config.schema import Settings
 from meshlb.config.schema.route import CONDITIONS, FURTHER_CONDITIONS, POOL_SPLIT_OR_FILES, REFUSALS
 from meshlb.config.schema.table import LABEL_CHARACTERS_MAX
 from meshlb.config.values.kinds import HEADER_NAME
-from meshlb.core.access.networks import ALL_NETWORKS
+from meshlb.core.networks import ALL_NETWORKS
 from meshlb.core.protocols.http.path_patterns import is_pattern
 from meshlb.foreign_config.notes import NOT_STICKY, ROUTE_LOST, Notes, SourceText
 from meshlb.foreign_config.source import SourceLine

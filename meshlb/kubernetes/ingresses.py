@@ -13,21 +13,7 @@ into one part (`HostIngress`) for each of its hosts. An ACME solver, the tempora
 answers a challenge, never becomes the owner of its host. An alias is a further name of a host, from
 the annotation `server-alias`.
 
-An Ingress is rejected if an older route of another namespace has its host, even one that added the
-host later. If that Ingress has an access rule, such as a login or an address list, the routes of
-its namespace are refused there too. A route is refused if the controller's ConfigMap has an access
-rule for all hosts, or if an Ingress of its host has `auth-tls-secret`, `server-snippet` or
-`ssl-passthrough`. A route is refused if it would take its host from the wildcard or alias of an
-Ingress that restricts access. An Ingress of another namespace has this effect only if it is older
-than the route. To exempt a host from a wildcard, give it a listener with that `hostname`.
-
-A listener's `allowedRoutes` also protect its routes from Ingress objects, whatever their age. An
-Ingress of an excluded namespace is rejected at a host that has a route there, and its aliases for
-such hosts are ignored. If the listener has a `hostname`, routes for wildcards protect all names
-below them. Other names stay open to such an Ingress, but it needs its own certificate there. A
-client that reuses a connection for another name can still reach it, so give a listener for a
-wildcard a route for that wildcard. A listener that lacks its certificate does not leave its host to
-a wider listener that allows other namespaces.
+`host_access` decides which objects may use a host.
 """
 
 from collections import Counter
@@ -46,10 +32,11 @@ from meshlb.kubernetes.challenges import is_solver, with_challenges
 from meshlb.kubernetes.failures import BUG_REASON, HOST_STEP, SUBSYSTEM, FailedSteps
 from meshlb.kubernetes.fair_queue import FairQueue
 from meshlb.kubernetes.gateway import sites as gateway_sites
-from meshlb.kubernetes.gateway.attachment import ANY_HOST, covering_wildcards, host_of, hostname_of
+from meshlb.kubernetes.gateway.attachment import host_of, hostname_of
 from meshlb.kubernetes.gateway.index import GatewayIndex
 from meshlb.kubernetes.gateway.objects import Fault, GatewayFindings, ObjectId
-from meshlb.kubernetes.gateway.routes import GatewayRoute, may_restrict_access
+from meshlb.kubernetes.gateway.routes import may_restrict_access
+from meshlb.kubernetes.host_access import Age, HostAccess, ServedIngress, TranslatedHost
 from meshlb.kubernetes.hosts import (
     HostIngress,
     HostRoutes,
@@ -82,9 +69,6 @@ _OVER_PATH_LIMIT: Final = Fault(
     " more with this one; move some to another namespace",
 )
 _INGRESS: Final = "Ingress"
-
-Age = tuple[str, Name]
-"""An object's (creation timestamp, name); the oldest object has the lowest value."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -136,36 +120,6 @@ class _LookupRecorder(dict[Name, Object]):
     def get(self, name: Name) -> Object | None:  # type: ignore[override]  # no default is needed
         self.looked_up.add(name)
         return self._objects.get(name)
-
-
-@dataclass(frozen=True, slots=True)
-class _Ingress:
-    """An Ingress that is served; `parts` has its rules, Services and Secrets for each host."""
-
-    age: Age
-    obj: Object
-    parts: Mapping[str, HostIngress]
-    certificates: IngressCertificates
-    missing_service_notes: Sequence[str]
-    """Warnings about the Services and ports that the Ingress names, but that do not exist."""
-
-
-@dataclass(frozen=True, slots=True)
-class _Host:
-    """The translation of a host's Ingresses, with the inputs from which it was made."""
-
-    age: Age
-    """The age of the host's first Ingress: the oldest one, but ACME solvers come last."""
-    parts: Sequence[HostIngress]
-    translation: HostRoutes
-    sites: Mapping[str, Site]
-    """The host's own site, and one for each alias, by name; empty if it has no routes."""
-    has_only_solvers: bool
-    """Whether all of its Ingresses only answer ACME challenges."""
-    access_rule_ages: Sequence[Age]
-    """The ages of its Ingresses with access rules; empty unless it is a wildcard or has aliases."""
-    is_outdated: bool = False
-    """Whether the ConfigMap or the pools of the configuration file have changed since."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -230,8 +184,8 @@ class IngressTranslator:
         self._affinities = ServiceAffinities()
         """The sticky-session settings that Ingresses inherit from others with the same Service."""
         # The Ingresses that are served, split by host; and for each host, their translation.
-        self._ingresses: dict[Name, _Ingress] = {}
-        self._hosts: dict[str, _Host] = {}
+        self._ingresses: dict[Name, ServedIngress] = {}
+        self._hosts: dict[str, TranslatedHost] = {}
 
         # The dependencies along which a change is followed. Each can be read in both directions.
         self._ingress_secrets = Relation[Name, Name]()  # Ingress -> the Secrets that it names
@@ -240,6 +194,15 @@ class IngressTranslator:
         self._host_aliases = Relation[str, str]()  # Host -> its `server-alias` names
         self._site_pools = Relation[str, PoolName]()  # Site's key -> the pools that it uses
 
+        self._access = HostAccess(
+            self._ingresses,
+            self._hosts,
+            self._ingress_hosts,
+            self._host_aliases,
+            self.gateway,
+            config=lambda: self._host_translator.config,
+            shares_hosts=shares_hosts,
+        )
         self._path_counts: dict[str, Counter[ObjectId]] = {}
         """The number of paths in each object, by its namespace."""
         self._over_limit: dict[str, set[ObjectId]] = {}
@@ -504,7 +467,7 @@ class IngressTranslator:
         for host in self._ingress_hosts.relate(name, () if new is None else new.parts.keys()):
             self._on_site_objects_changed(host, name.namespace)
 
-    def _split(self, name: Name, obj: Object, objects: ClusterObjects) -> _Ingress:
+    def _split(self, name: Name, obj: Object, objects: ClusterObjects) -> ServedIngress:
         """Split an Ingress by host, write its certificates to files, and queue their checks."""
         parts = {
             host: self._affinities.with_inherited_affinity(host, part, obj["created"])
@@ -514,7 +477,7 @@ class IngressTranslator:
         certificates = IngressCertificates.of(name, obj, files, objects.secrets.get)
         for path, (secret, _) in certificates.files.items():
             self.certificate_checks.add(path, secret)
-        return _Ingress(
+        return ServedIngress(
             (obj["created"], name), obj, parts, certificates, _missing_service_notes(parts.values())
         )
 
@@ -680,8 +643,8 @@ class IngressTranslator:
         # A wildcard has two sites: `*.example.com` for Ingresses, `**.example.com` for routes.
         ingress_key = hostname_of(key)
         gateway_key = host_of(key)
-        cost = self._translate_ingresses(ingress_key, self._owning_namespace(ingress_key))
-        cost += self._merge_gateway_routes(gateway_key, self._owning_namespace(gateway_key))
+        cost = self._translate_ingresses(ingress_key, self._access.owning_namespace(ingress_key))
+        cost += self._merge_gateway_routes(gateway_key, self._access.owning_namespace(gateway_key))
         for site in {ingress_key, gateway_key}:
             pools = {*self._hosts[site].translation.pools} if site in self._hosts else set()
             pools.update(
@@ -700,7 +663,7 @@ class IngressTranslator:
         scope_name = split_key(key)[0]
         routes = self.gateway.routes_at(key)
         scope = self.gateway.scopes.get(scope_name)
-        ingress_host = self._host_unless_only_solvers(hostname_of(key))
+        ingress_host = self._access.host_unless_only_solvers(hostname_of(key))
         self._gateway_hosts.pop(key, None)
         self._route_notes.pop(key, None)
         if scope is None:  # No Gateway listener serves this scope.
@@ -711,7 +674,7 @@ class IngressTranslator:
         parts = ingress_host.parts if ingress_host and routes else ()
         config = self._host_translator.config
         why_refused = "" if scope_name else gateway_sites.bypassed_access_rule(parts, config)
-        refusals = self._refusals_at(key, routes, owner, why_refused)
+        refusals = self._access.refusals_at(key, routes, owner, why_refused)
         self.gateway.set_refusals(key, refusals)
         routes = {route_id: route for route_id, route in routes.items() if route_id not in refusals}
         # Unless hosts are shared, requests fall through only to wildcards of these namespaces.
@@ -722,7 +685,7 @@ class IngressTranslator:
             wildcard_key = site_key(scope_name, wildcard)
             has_routes = wildcard_key in self.gateway.route_sites.keys_by_value
             return self._shares_hosts or (
-                has_routes and self._owning_namespace(wildcard_key) in trusted
+                has_routes and self._access.owning_namespace(wildcard_key) in trusted
             )
 
         # The keys of `scope.listeners` are (whether the listener has TLS, its host).
@@ -773,146 +736,6 @@ class IngressTranslator:
             self._route_notes[key] = notes
         return len(tables.shared_site.plain) + len(tables.shared_site.secure)
 
-    def _refusals_at(
-        self, key: str, routes: Mapping[ObjectId, GatewayRoute], owner: str, why_refused: str
-    ) -> dict[ObjectId, Fault]:
-        """Return the routes that are refused at a site, each with its fault.
-
-        Args:
-            owner: the only namespace that may use the site; empty if any may.
-            why_refused: if not empty, the reason for refusing all routes but ACME solvers.
-        """
-        # A route must not open a host that a rejected Ingress of its namespace meant to protect.
-        reason_by_namespace = gateway_sites.unserved_access_rules(
-            self._barred_ingresses(hostname_of(key)) if routes else ()
-        )
-        refusals = {}
-        for route_id, route in routes.items():
-            reason = _why_owned_by_other(split_key(key)[1], route_id.name, owner)
-            if not route.is_acme_solver:
-                reason = (
-                    why_refused or reason or reason_by_namespace.get(route_id.name.namespace, "")
-                )
-                reason = reason or self._why_bypasses_access_rule(key, route_id)
-            # An ACME solver may use any host if it is in the Gateway's namespace, which has the
-            # Gateway's certificates.
-            if reason and not (
-                route.is_acme_solver and self._is_in_gateway_namespace(key, route_id.name)
-            ):
-                refusals[route_id] = Fault("HostnameConflict", reason)
-        accepted = {
-            route_id: route for route_id, route in routes.items() if route_id not in refusals
-        }
-        return refusals | gateway_sites.conflicting_routes(key, accepted)
-
-    def _why_bypasses_access_rule(self, key: str, route: ObjectId) -> str:
-        """Return why a route may not take its host from an alias or a wildcard; empty if it may.
-
-        It may not if the Ingress with that alias or wildcard has an access rule, which the route
-        would bypass. An Ingress of another namespace must be older than the route, or a new access
-        rule could steal a live host.
-        """
-        if (
-            split_key(key)[0]
-            or not (host := hostname_of(key))
-            or self._host_unless_only_solvers(host)
-        ):
-            # No alias or wildcard applies in another scope, to "any host", or to a host that has
-            # its own Ingress.
-            return ""
-
-        wildcard = f"*.{host.partition('.')[2]}"
-        hosts_with_alias = sorted(self._host_aliases.keys_of([host]))
-        # A Gateway listener for exactly this host exempts it from wildcards.
-        has_listener = any((tls, key) in self.gateway.scopes[""].listeners for tls in (False, True))
-        wildcard_hosts = (
-            () if has_listener else (wildcard, *sorted(self._host_aliases.keys_of([wildcard])))
-        )
-        for covering_host in (*hosts_with_alias, *wildcard_hosts):
-            for age in (
-                self._hosts[covering_host].access_rule_ages if covering_host in self._hosts else ()
-            ):
-                ingress_name = age[1]
-                is_older = age < self.gateway.age(route)
-                is_same_namespace = ingress_name.namespace == route.name.namespace
-                if is_same_namespace or (is_older and not self._why_reserved(host, ingress_name)):
-                    return (
-                        f"it would bypass the access rule of the Ingress {ingress_name}, which"
-                        f" covers {host} by a wildcard or an alias; use another host or Gateway"
-                    )
-        return ""
-
-    def _is_in_gateway_namespace(self, key: str, name: Name) -> bool:
-        """Return whether an object is in the same namespace as the Gateway of the site `key`."""
-        scope = self.gateway.scopes.get(split_key(key)[0])
-        return scope is not None and scope.gateway.namespace == name.namespace
-
-    def _is_solver(self, host: str, name: Name) -> bool:
-        """Return whether the Ingress `name` only answers ACME challenges at `host`."""
-        return is_solver(host, self._ingresses[name].parts[host])
-
-    def _host_unless_only_solvers(self, host: str) -> _Host | None:
-        """Return the translation of a host; None if it has no Ingress other than ACME solvers."""
-        translated = self._hosts.get(host)
-        return None if translated is None or translated.has_only_solvers else translated
-
-    def _barred_ingresses(self, host: str) -> list[HostIngress]:
-        """Return the Ingresses that name `host`, but may not use it; ACME solvers are left out.
-
-        Unlike those of other rejected Ingresses, their paths do not even answer 503.
-        """
-        served = {part.name for part in self._hosts[host].parts} if host in self._hosts else ()
-        names = sorted(self._ingress_hosts.keys_by_value.get(host, ()))
-        parts = (self._ingresses[name].parts[host] for name in names if name not in served)
-        return [part for part in parts if not is_solver(host, part)]
-
-    def _why_reserved(self, key: str, name: Name) -> str:
-        """Return why a listener's `allowedRoutes` bar an object from a site; "" if they do not."""
-        if not split_key(key)[0] and gateway_sites.bypassed_access_rule(
-            (), self._host_translator.config
-        ):
-            return ""  # The ConfigMap makes this scope refuse routes, so none needs protection.
-        return self.gateway.why_reserved(key, name.namespace)
-
-    def _rejected_at(self, host: str, names: Sequence[Name], owner: str) -> dict[Name, str]:
-        """Return the Ingresses that may not use `host`, each with the reason.
-
-        Args:
-            names: the Ingresses that ask for the host, the oldest first.
-            owner: the only namespace that may use the host; empty if any may.
-        """
-        # An ACME solver is exempt if the host has no owner, or if it is in the Gateway's namespace.
-        exempt_if_solver = (
-            name for name in names if not owner or self._is_in_gateway_namespace(host, name)
-        )
-        solvers = {name for name in exempt_if_solver if self._is_solver(host, name)}
-        names = [name for name in names if name not in solvers]
-        if owner or not names:
-            return {
-                name: reason for name in names if (reason := _why_owned_by_other(host, name, owner))
-            }
-        if gateway_sites.bypassed_access_rule((), self._host_translator.config):
-            return {}  # The ConfigMap makes this scope refuse routes, so none can conflict.
-
-        # Hosts are shared. An Ingress outside the namespace of the host's oldest object is still
-        # rejected if another namespace has an older route here.
-        routes = self.gateway.routes_at(host_of(host))
-        route_ages = {
-            route: self.gateway.age(route) for route in routes if not routes[route].is_acme_solver
-        }
-        _, oldest = min((self._ingresses[names[0]].age, *route_ages.values()))
-        rejected = {}
-        for name in (ingress for ingress in names if ingress.namespace != oldest.namespace):
-            foreign_route = next(
-                (route for route in route_ages if route.name.namespace != name.namespace), None
-            )
-            if foreign_route and route_ages[foreign_route] < self._ingresses[name].age:
-                rejected[name] = (
-                    f"it would come before the older {foreign_route}; use an HTTPRoute, or another"
-                    " host"
-                )
-        return rejected
-
     def _translate_ingresses(self, host: str, owner: str) -> int:
         """Rebuild a host's entry in `_hosts` from the Ingress objects that are allowed there.
 
@@ -923,9 +746,13 @@ class IngressTranslator:
             self._ingress_hosts.keys_by_value.get(host, ()),
             key=lambda name: self._ingresses[name].age,
         )
-        names.sort(key=lambda name: self._is_solver(host, name))  # ACME solvers go last.
-        rejected = {name: reason for name in names if (reason := self._why_reserved(host, name))}
-        rejected |= self._rejected_at(host, [name for name in names if name not in rejected], owner)
+        names.sort(key=lambda name: self._access.is_solver(host, name))  # ACME solvers go last.
+        rejected = {
+            name: reason for name in names if (reason := self._access.why_reserved(host, name))
+        }
+        rejected |= self._access.rejected_at(
+            host, [name for name in names if name not in rejected], owner
+        )
         ingresses = [self._ingresses[name] for name in names if name not in rejected]
 
         old = self._hosts.get(host)
@@ -940,7 +767,7 @@ class IngressTranslator:
                 for part in parts
                 if ("*" in host or len(sites) > 1) and not is_solver(host, part)
             ]
-            new = self._hosts[host] = _Host(
+            new = self._hosts[host] = TranslatedHost(
                 ingresses[0].age,
                 parts,
                 translation,
@@ -964,7 +791,7 @@ class IngressTranslator:
         self._stale_sites |= {host, *aliases}
 
         # If the access rules of a wildcard or alias have changed, or the names that they cover,
-        # other Gateway routes may be refused at these names; see `_why_bypasses_access_rule`.
+        # other Gateway routes may be refused at these names; see `host_access`.
         old_access_rules, new_access_rules = (
             (version.access_rule_ages, {*version.sites})
             if version and version.access_rule_ages
@@ -987,7 +814,7 @@ class IngressTranslator:
         return 1 + (len(new.translation.plain) + len(new.translation.secure) if new else 0)
 
     def _translate_parts(
-        self, host: str, parts: list[HostIngress], old: _Host | None
+        self, host: str, parts: list[HostIngress], old: TranslatedHost | None
     ) -> tuple[list[HostIngress], HostRoutes]:
         """Return (the parts, with substitutes for those that hit a bug; their translation)."""
         with self.failed.catch_bugs((HOST_STEP, host), partial(self._queue_host, host, "")):
@@ -1017,42 +844,11 @@ class IngressTranslator:
                 return previous
         return replace(part, fault=BUG_REASON)
 
-    def _owning_namespace(self, key: str) -> str:
-        """Return the only namespace that may use a site; empty if any may."""
-        if self._shares_hosts:
-            return ""
-        # The oldest object wins, among the hosts with this alias and the competing sites.
-        ages = [
-            self._hosts[aliasing_host].age
-            for aliasing_host in self._host_aliases.keys_of([hostname_of(key)])
-        ]
-        for competitor in _competing_sites(key):
-            names = [
-                name
-                for name in self._ingress_hosts.keys_by_value.get(competitor, ())
-                if not self._is_solver(competitor, name)
-            ]
-            ages += (
-                self._ingresses[name].age
-                for name in names
-                if not self._why_reserved(competitor, name)
-            )
-            # An age is (timestamp, name). The oldest route is enough, unless it is barred here.
-            oldest_route_age = self.gateway.oldest_at(competitor)
-            if oldest_route_age and self._why_reserved(key, oldest_route_age[1]):
-                ages += map(self.gateway.age, self.gateway.non_solver_routes_at(competitor))
-            elif oldest_route_age:
-                ages.append(oldest_route_age)
-
-        # Prefer the objects that `allowedRoutes` do not bar from this site.
-        allowed = [age for age in ages if not self._why_reserved(key, age[1])]
-        return min(allowed or ages)[1].namespace if ages else ""
-
     def _site_of(self, key: str) -> Site | None:
         """Return the site for a host, combined from its Ingress objects and Gateway routes."""
-        site = self._ingress_site_of(key)
+        site = self._access.ingress_site_of(key)
         gateway_host = self._gateway_hosts.get(host_of(key))
-        ingress_host = self._host_unless_only_solvers(key)
+        ingress_host = self._access.host_unless_only_solvers(key)
         if gateway_host and (gateway_site := gateway_host.tables.site):
             if site is None or (
                 ingress_host is None and (gateway_site.plain or gateway_site.secure)
@@ -1074,38 +870,6 @@ class IngressTranslator:
         site = with_challenges(site, gateway_host.tables.challenges if gateway_host else None)
         if ingress_host is None and key in self._hosts:
             site = with_challenges(site, self._hosts[key].sites.get(key))
-        return site
-
-    def _ingress_site_of(self, name: str) -> Site | None:
-        """Return the Ingress site of the host `name`, or of the oldest host with that alias."""
-        if own_host := self._host_unless_only_solvers(name):
-            return self._with_exclusion(name, own_host)
-        hosts_with_alias = [
-            self._hosts[host] for host in sorted(self._host_aliases.keys_of([name]))
-        ]
-        allowed_hosts = [
-            host
-            for host in hosts_with_alias
-            if not any(self._why_reserved(name, part.name) for part in host.parts)
-        ]
-        oldest = min(allowed_hosts, key=lambda host: host.age, default=None)
-        if oldest is None or _why_owned_by_other(name, oldest.age[1], self._owning_namespace(name)):
-            return None
-        return self._with_exclusion(name, oldest)
-
-    def _with_exclusion(self, name: str, host: _Host) -> Site | None:
-        """Return the site that `host` has for `name`, its own name or an alias.
-
-        The site is marked `is_excluded` if the `allowedRoutes` of the Gateway's HTTPS listener
-        exclude one of its namespaces. It then does not get that listener's certificates.
-        """
-        site = host.sites.get(name)
-        namespaces = {part.name.namespace for part in host.parts}
-        if site and any(
-            self.gateway.listener_excluding(name, namespace, has_tls=True)
-            for namespace in namespaces
-        ):
-            return replace(site, is_excluded=True)
         return site
 
     def _merged_pool(self, name: PoolName) -> PoolSettings | None:
@@ -1241,8 +1005,8 @@ def _may_restrict(name: Name, obj: Object) -> bool:
 
 
 def _substitute(
-    name: Name, obj: Object, old: _Ingress | None, secrets: Mapping[Name, Object]
-) -> _Ingress:
+    name: Name, obj: Object, old: ServedIngress | None, secrets: Mapping[Name, Object]
+) -> ServedIngress:
     """Return a stand-in for an Ingress whose split has hit a bug.
 
     That is its last good version. If there is none, or the new one may have a stricter access rule,
@@ -1259,7 +1023,7 @@ def _substitute(
     parts = split_by_host(name, obj, ClusterObjects())
     rejected = {host: replace(part, fault=BUG_REASON) for host, part in parts}
     certificates = old.certificates if old else IngressCertificates()
-    return _Ingress((obj["created"], name), obj, rejected, certificates, ())
+    return ServedIngress((obj["created"], name), obj, rejected, certificates, ())
 
 
 def _missing_service_notes(parts: Iterable[HostIngress]) -> list[str]:
@@ -1284,34 +1048,13 @@ def _path_count(ingress: Object | None) -> int:
     return sum(len(rule.get("http", {}).get("paths", ())) or 1 for rule in rules) or 1
 
 
-def _competing_sites(key: str) -> set[str]:
-    """Return the sites, such as covering wildcards, whose oldest object decides who owns `key`."""
-    scope, host = split_key(key)
-    if host in ("", ANY_HOST):
-        hosts = {"", ANY_HOST}
-    else:
-        hosts = {host, f"*.{host.partition('.')[2]}", *covering_wildcards(host)} - {ANY_HOST}
-    return {site_key(scope, competitor) for competitor in hosts}
-
-
-def _why_owned_by_other(host: str, name: Name, owner: str) -> str:
-    """Return why an object may not use a host that the namespace `owner` owns; "" if it may."""
-    if owner in ("", name.namespace):
-        return ""
-    host_text = hostname_of(host) or "a rule without a host"
-    return (
-        f"{host_text} belongs to the namespace {owner}, which had it first; use another host, or"
-        " set `kubernetes.shared_hosts`"
-    )
-
-
-def _ownership_inputs(host: _Host | None) -> object:
+def _ownership_inputs(host: TranslatedHost | None) -> object:
     """Return a host's age and names; if these change, its aliases may get another owner."""
     return host and (host.age, set(host.sites))
 
 
 def _group_into_sites(
-    host: str, translation: HostRoutes, ingresses: Sequence[_Ingress]
+    host: str, translation: HostRoutes, ingresses: Sequence[ServedIngress]
 ) -> dict[str, Site]:
     """Group a host's translation into one site for each name: its own, and its aliases."""
     routes_by_name: dict[str, tuple[list[RouteSettings], list[RouteSettings]]] = {}

@@ -286,9 +286,9 @@ class Phases:
         node = self._node
         if node.voting is not None:
             # The other node of a pair then goes on, however long the next process takes to start.
-            node.voting.shared.begin_leaving()
+            node.voting.shared.rounds.begin_leaving()
             with trio.move_on_after(CASTING_VOTE_S_MAX):
-                await node.voting.shared.wait_until_handed_over()
+                await node.voting.shared.rounds.wait_until_handed_over()
 
         # Keep this node's report on its own health unchanged from now on.
         node.mesh.fitness.freeze_for_upgrade()
@@ -372,7 +372,7 @@ class Phases:
             )
 
         if node.voting is not None:
-            node.voting.shared.begin_leaving(after_s=min(COMMON_STOP_S, leave_s / 2))
+            node.voting.shared.rounds.begin_leaving(after_s=min(COMMON_STOP_S, leave_s / 2))
 
         # First direct new clients elsewhere: by DNS, and by releasing the floating addresses.
         with Contained("DNS server"):
@@ -398,7 +398,7 @@ class Phases:
         if node.voting is not None:
             # A partner that has just started may still have to catch up.
             with trio.move_on_at(max(deadline, trio.current_time() + leave_s / 2)):
-                await node.voting.shared.wait_until_handed_over()
+                await node.voting.shared.rounds.wait_until_handed_over()
         with trio.move_on_after(leave_s):
             await node.mesh.leave()
         log.info("this node has shut down and left the cluster", node=node.settings.node.name)

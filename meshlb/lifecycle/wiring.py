@@ -448,7 +448,7 @@ class Node:
             previous_state=self.parts.state.redis,
         )
         if shared_values is not None:
-            shared_values.on_turning_away.subscribe(service.turn_clients_away)
+            shared_values.rounds.on_turning_away.subscribe(service.turn_clients_away)
         return service
 
     def _new_addresses(self) -> FloatingAddresses:
@@ -518,7 +518,7 @@ class Node:
             floating=self.addresses,
             absent_addresses=lambda: self.absent_addresses.hosts(),
             text_records=self.certificates.text_records,
-            refuses_redis=lambda: self.values is not None and self.values.shared.turns_clients_away,
+            refuses_redis=lambda: self.values is not None and self.values.shared.rounds.turns_clients_away,
             why_closed=lambda: why_closed(self.mesh, self.serving),
             why_degraded=lambda: self.readiness.why_lacking_values() or self.readiness.why_unfit(),
         )
@@ -641,7 +641,7 @@ class Node:
             keep(
                 "upgrades",
                 self.upgrade_start.replace_if_restored,
-                self.voting.shared.memory_restored,
+                self.voting.shared.rounds.memory_restored,
             )
         keep("upkeep of the stores", maintain_pin_store, self.store, self.mesh)
         keep("upkeep of the stores", forget_expired_pins, self.mesh)

@@ -17,6 +17,7 @@ import trio
 
 from meshlb.cluster.mesh import Mesh, wall_ms
 from meshlb.cluster.values.replicated_values import ReplicatedValues, ValueSizeLimits
+from meshlb.cluster.values.rounds import ValueRounds
 from meshlb.cluster.values.shared_clock import SharedClock
 from meshlb.config import Settings
 from meshlb.core.clock.cluster_clock import ClockPeers
@@ -120,20 +121,22 @@ class NodeValues:
                 redis_settings.max_total_bytes, redis_settings.max_value_bytes, client_value_bytes
             )
         self.shared = ReplicatedValues(
-            self._agreement,
-            self._store,
-            room=quota,
-            streams=mesh.value_streams,
-            loop=mesh.loop,
-            thread=CommitThread(reactor),
-            wall_ms=self._clock.now_ms,
-            on_behind=self._mark_behind,
-            on_ahead=self._mark_ahead,
+            ValueRounds(
+                self._agreement,
+                self._store,
+                streams=mesh.value_streams,
+                loop=mesh.loop,
+                thread=CommitThread(reactor),
+                wall_ms=self._clock.now_ms,
+                on_behind=self._mark_behind,
+                on_ahead=self._mark_ahead,
+            ),
+            quota,
         )
 
         self._on_clock = on_clock
         self._clock.on_change.subscribe(self._on_clock_changed)
-        self.shared.on_cluster_changed.subscribe(self._clock.on_cluster_changed)
+        self.shared.rounds.on_cluster_changed.subscribe(self._clock.on_cluster_changed)
         self._mark_behind(self._agreement.is_disk_behind)
         self._clock.store()
         mesh.attach_values(self.shared)
@@ -145,11 +148,11 @@ class NodeValues:
 
     def _disk_readings(self) -> list[Reading]:
         """Return the results of this node's check of its own disk."""
-        failure = self.shared.degraded or self._flush_failure
+        failure = self.shared.rounds.degraded or self._flush_failure
         # If another node's disk is slow, also report a quick disk, as proof that this node is
         # fitter.
         is_slow_elsewhere = bool(self._mesh.fitness.failing_elsewhere(Check.DISK_SLOW))
-        return self.shared.disk_sensor.readings(
+        return self.shared.rounds.disk_sensor.readings(
             self._mesh.name, failure, needs_proof=is_slow_elsewhere
         )
 
@@ -161,7 +164,7 @@ class NodeValues:
             for member in self._mesh.members()
             if Duty.AWAITED in duties_given_up_by(member.name)
         )
-        self.shared.receive(FitnessChanged(frozenset(unfit)))
+        self.shared.rounds.receive(FitnessChanged(frozenset(unfit)))
 
     def _new_agreement(self, settings: Settings, directory: Path) -> Agreement:
         """Return this node's part in the consensus on values."""
@@ -213,7 +216,7 @@ class NodeValues:
         self, frame: TimeFrame, stored_time: StoredTime, steps: list[ClockStep]
     ) -> None:
         """Pass a change of the cluster's clock on to the values, and to `on_clock`."""
-        self.shared.use_time(frame, stored_time, steps)
+        self.shared.rounds.use_time(frame, stored_time, steps)
         ahead_ms = self._clock.now_ms() + frame.offset_ms - self._mesh.clock.now() * 1000
         # Clocks that differ by no more than `DRIFT_MS` count as equal.
         self._on_clock(round(ahead_ms / 1000, 0) if abs(ahead_ms) > DRIFT_MS else 0.0)
@@ -222,7 +225,7 @@ class NodeValues:
         """Take part in the agreement, and maintain the store, until cancelled."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(run_once, "the cluster's clock", self._clock.run)
-            nursery.start_soon(self.shared.run)
+            nursery.start_soon(self.shared.rounds.run)
             nursery.start_soon(keep_running, "upkeep of the stores", self._flush_periodically)
 
     async def _flush_periodically(self) -> None:
@@ -246,7 +249,7 @@ class NodeValues:
                 pass  # No thread can be started right now.
             else:
                 self._flush_failure = None
-                self.shared.receive(flush_event)
+                self.shared.rounds.receive(flush_event)
 
     async def agree_on_time(self) -> None:
         """Wait until this node's clock agrees with that of the other members."""
@@ -261,7 +264,7 @@ class NodeValues:
     def is_standing_by(self) -> bool:
         """Whether this node turns Redis clients away, whom its partner serves if that runs."""
         casting_voter = self._agreement.casting_voter
-        return self.shared.turns_clients_away and casting_voter not in (None, self._mesh.name)
+        return self.shared.rounds.turns_clients_away and casting_voter not in (None, self._mesh.name)
 
     @property
     def why_not_voting(self) -> str:
@@ -292,13 +295,13 @@ class NodeValues:
             keys=shared.count,
             size_bytes=shared.size_bytes,
             room_bytes=shared.size_limits.total_bytes,
-            written=shared.degraded is None,
-            reason=shared.degraded or "",
+            written=shared.rounds.degraded is None,
+            reason=shared.rounds.degraded or "",
             voters=tuple(sorted(self._agreement.voters.voters)),
             in_sync=self._agreement.is_in_sync and not self._agreement.awaited_voters,
             casting_voter=self._agreement.casting_voter or "",
             waits_for=self._agreement.awaited_partner or "",
-            refuses_clients=shared.turns_clients_away,
+            refuses_clients=shared.rounds.turns_clients_away,
         )
 
     def on_takeover_final(self) -> None:
@@ -316,5 +319,5 @@ class NodeValues:
 
     def close(self) -> None:
         """Stop taking part, and close the store; closing twice does no harm."""
-        self.shared.close()
+        self.shared.rounds.close()
         self._store.close()

@@ -10,8 +10,8 @@ import httpx
 import trio
 from trio_websocket import ConnectionClosed, HandshakeError
 
-from meshlb.core.protocols.http.cookie_jar import CookieJar
 from meshlb.net.websocket_client import handshake_header_values, open_websocket
+from meshlb.testbed.cookie_jar import CookieJar
 
 CONNECTION_ERRORS: Final = (
     OSError,

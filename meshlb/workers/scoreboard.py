@@ -34,7 +34,7 @@ from typing import Final, Self
 
 import trio
 
-from meshlb.core.affinity.pins.table import CHANGE_COUNTERS
+from meshlb.core.pins.change_counters import CHANGE_COUNTERS
 from meshlb.files.memory_files import memory_file
 from meshlb.model import BackendId, BackendName, PoolName
 from meshlb.net.containment import keep_running

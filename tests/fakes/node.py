@@ -88,7 +88,7 @@ THREE_VALUES = SimpleNamespace(
     size_bytes=300,
     size_limits=ValueSizeLimits(total_bytes=1_000, value_bytes=100),
     counters=ValuesCounters(refused=Counter(OOM=2)),
-    degraded=None,
+    rounds=SimpleNamespace(degraded=None),
 )
 IDLE_REDIS = SimpleNamespace(
     ports=(),

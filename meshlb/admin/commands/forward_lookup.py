@@ -7,7 +7,7 @@ the session keys of those pins, and says what the listener would do with a URL.
 from collections.abc import Iterable, Iterator
 
 from meshlb.core.access.destinations import parse_authority
-from meshlb.core.access.networks import Networks
+from meshlb.core.networks import Networks
 from meshlb.core.pins.pin import endpoint_key
 from meshlb.core.protocols.http.forwarded import as_ip, unmapped
 from meshlb.errors import DownstreamError

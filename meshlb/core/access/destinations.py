@@ -22,7 +22,7 @@ from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network
 from typing import Final, Self
 
 from meshlb.bounded import Memo
-from meshlb.core.access.networks import Networks, unmapped_network
+from meshlb.core.networks import Networks, unmapped_network
 from meshlb.core.protocols.http.forwarded import Ip, as_ip, unmapped
 from meshlb.model import Address
 from meshlb.records import dataclass

@@ -15,7 +15,7 @@ from typing import Final, NamedTuple
 from urllib.parse import unquote_to_bytes
 
 from meshlb.core.access.destinations import ANY, AllowList
-from meshlb.core.access.networks import Networks
+from meshlb.core.networks import Networks
 from meshlb.core.expressions import Expression
 from meshlb.core.protocols.http.forwarded import Ip, as_ip
 from meshlb.errors import DownstreamError

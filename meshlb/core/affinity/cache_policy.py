@@ -12,7 +12,8 @@ from typing import Final
 from meshlb.core.affinity.cookies.cookie_writer import COOKIE_FRESH_S
 from meshlb.core.affinity.decision import Decision
 from meshlb.core.affinity.keys.session_key import KeyRule
-from meshlb.core.affinity.pins.table import StickTable, change_count_of, counter_index_of
+from meshlb.core.affinity.pins.table import StickTable
+from meshlb.core.pins.change_counters import change_count_of, counter_index_of
 from meshlb.core.pins.pin import same_pin
 from meshlb.core.upstream.balancing import Routable
 from meshlb.model import SessionKey, StickyBy

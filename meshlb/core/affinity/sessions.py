@@ -29,7 +29,8 @@ from meshlb.core.affinity.keys.rule_order import (
 from meshlb.core.affinity.keys.session_key import KeyRule, extract_key, key_in_target
 from meshlb.core.affinity.learning.issued_session_ids import has_id_parameter, looks_issued
 from meshlb.core.affinity.pins.lockout import pin_until_grace_ends
-from meshlb.core.affinity.pins.table import StickTable, change_count_of
+from meshlb.core.affinity.pins.table import StickTable
+from meshlb.core.pins.change_counters import change_count_of
 from meshlb.core.pins.pin import MS_PER_S, Pin
 from meshlb.core.protocols.http.forwarded import parse_address
 from meshlb.core.protocols.http.request import RequestHead, find_further_cookies

@@ -35,6 +35,7 @@ from typing import Any, Final
 from meshlb.core.clock.expiries import ClockStep, StoredTime, TimeFrame
 from meshlb.core.consensus.abstentions import Abstentions
 from meshlb.core.consensus.acceptor import VOTER_LIST_KEYS, Acceptor
+from meshlb.core.consensus.attempt import WallClockEstimate
 from meshlb.core.consensus.ballots import ZERO, BallotGenerator
 from meshlb.core.consensus.copying import FIRST_LISTING_REQUEST, Copying, Listing
 from meshlb.core.consensus.delegate import SIZE_REQUEST, Delegate, SizeProbe
@@ -67,7 +68,7 @@ from meshlb.core.consensus.leases import ReadLeases
 from meshlb.core.consensus.list_planner import ListPlanner
 from meshlb.core.consensus.majority_watch import MajorityWatch
 from meshlb.core.consensus.pair import Pair
-from meshlb.core.consensus.proposer import AbstentionMode, Proposer, WallClockEstimate
+from meshlb.core.consensus.proposer import Proposer
 from meshlb.core.consensus.record_check import FIRST_CHECK_REQUEST, RecordChecks
 from meshlb.core.consensus.restores import RestoreCheck
 from meshlb.core.consensus.state import LocalMember, Mode, StrayState
@@ -81,6 +82,7 @@ from meshlb.core.consensus.value import (
     Value,
     VotersList,
 )
+from meshlb.core.consensus.without_votes import AbstentionMode
 from meshlb.model import NodeName
 from meshlb.wire.limits import MESSAGES_PER_FRAME_MAX
 from meshlb.wire.parts import MessageAssembler
@@ -302,7 +304,7 @@ class Agreement:
     @property
     def is_in_minority(self) -> bool:
         """Whether this member or its delegate is in a minority, so others may have newer values."""
-        delegated = self._proposer.last_delegate_answer
+        delegated = self._proposer.without_votes.last_delegate_answer
         return self._proposer.is_in_minority or (delegated is not None and delegated.is_alone)
 
     @property
@@ -389,7 +391,7 @@ class Agreement:
     @property
     def size_at_delegate_bytes(self) -> int | None:
         """The size of all values at the voter that has answered last; None if none is asked."""
-        if (delegated := self._proposer.last_delegate_answer) is not None:
+        if (delegated := self._proposer.without_votes.last_delegate_answer) is not None:
             return delegated.size_bytes
         return None if self._acceptor.is_voter else self._size_probe.size_bytes
 
@@ -773,7 +775,7 @@ class Agreement:
         if not event.limit:  # The caller has cancelled the request.
             self._listing.cancel(event.token)
         elif self._member.abstains:
-            if self._proposer.can_read_without_votes:
+            if self._proposer.without_votes.can_read:
                 self._listing.request_range(event, self._proposer.voters.reachable)
         elif self._proposer.own_quorum is not None:  # It has all that was confirmed.
             self._member.effects.append(ChangeDone(event.token, None))
@@ -783,7 +785,7 @@ class Agreement:
             # A non-voter must store no records, as it would miss their deletion. If it gets a vote,
             # it compares all keys before it lists any.
             self._member.effects.append(ChangeDone(event.token, None))
-        elif not self._proposer.is_in_minority or self._proposer.abstention_mode.must_read_first:
+        elif not self._proposer.is_in_minority or self._proposer.without_votes.mode.must_read_first:
             self._listing.request_range(event, self._proposer.voters.reachable)
         elif not self._proposer.refuses_in_minority():
             # In a minority, this member already has all that its clients can get.
@@ -940,7 +942,7 @@ class Agreement:
         elif message.request > FIRST_LISTING_REQUEST:
             self._listing.receive(sender, message)
         elif message.request:
-            must_read_first = self._proposer.abstention_mode.must_read_first
+            must_read_first = self._proposer.without_votes.mode.must_read_first
             has_not_caught_up = self._member.is_behind or not self._member.state.is_whole
             # Copy at full speed while clients or this member's readiness depend on the result.
             # In a pair, so does the casting vote.
@@ -1156,7 +1158,7 @@ class Agreement:
     def _continue_copying(self, now: float) -> None:
         """Continue to compare records with other voters; note when this member has caught up."""
         member = self._member
-        lacks_votes = self._proposer.abstention_mode.lacks_votes
+        lacks_votes = self._proposer.without_votes.mode.lacks_votes
         # A member that abstains can keep up only while the others have too few votes: they then
         # act as a minority, and send it their changes.
         may_catch_up = member.is_behind and lacks_votes and self.abstentions.announced.takes_records
@@ -1185,7 +1187,7 @@ class Agreement:
     def _run_upkeep(self, now: float) -> None:
         """Run the periodic work on records: copying, expiry, repair and removal of tombstones."""
         self._continue_copying(now)
-        if self._proposer.awaits_clock or self._proposer.abstention_mode.is_read_only:
+        if self._proposer.awaits_clock or self._proposer.without_votes.mode.is_read_only:
             # Upkeep changes values, which is not possible now.
             self._upkeep.due_at = now + RUN_EVERY_S
             return
@@ -1213,7 +1215,7 @@ class Agreement:
             self._continue_copying(now)
         elif (
             not self._electorate.has_all_voters
-            or self._proposer.abstention_mode.lacks_votes
+            or self._proposer.without_votes.mode.lacks_votes
             or self._pair.is_going_alone
         ):
             # Not all voters can confirm tombstones now, so remove only those of keys that no peer

@@ -15,8 +15,9 @@ import math
 from collections.abc import Callable, Sequence
 from typing import Final
 
+from meshlb.core.consensus.attempt import WallClockEstimate
 from meshlb.core.consensus.events import ChangeRequested
-from meshlb.core.consensus.proposer import CompletedChange, Proposer, WallClockEstimate
+from meshlb.core.consensus.proposer import CompletedChange, Proposer
 from meshlb.core.consensus.state import LocalMember
 from meshlb.core.consensus.value import (
     KEY_BYTES_MAX,

@@ -29,13 +29,7 @@ changes its own records, and marks their ballots with a timestamp (`Ballot.stamp
 does so only for meshlb's own keys, such as certificates, and with "strict" for none. The one of two
 voters that has the casting vote is a quorum by itself instead (see `pair`).
 
-A member abstains from voting if, for example, its disk fails. It then uses no ballots, and asks
-another voter, its `delegate`, for a compare-and-swap. Without a delegate it can only read, by a
-LOOK at all voters (see `AbstentionMode`).
-
-    begun ──▶ FETCH ── the changes leave the value as it is ─────────────────────────▶ done
-                ▲ ╲──▶ REPLACE ──────────────────────────────────────────────────────▶ done
-                └─────────┘ the value has changed meanwhile
+A member that abstains from voting makes its attempts in another way; see `without_votes`.
 
 Not all changes come from clients. `Agreement` starts internal ones to expire values, to offer the
 voters records that they may lack (see `upkeep`), and to change the list of voters. That list is
@@ -45,17 +39,31 @@ leases, delegates and changes in a minority do not apply to them.
 Spec: protocol/spec/values.md, "Proposers" and "Sick members".
 """
 
-import enum
 import math
 import random
 from collections import OrderedDict
-from collections.abc import Sequence
-from dataclasses import field
 from operator import attrgetter
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
 from meshlb.core.clock.timers import KeyTimers
 from meshlb.core.consensus.acceptor import FOUNDING_KEY, VOTER_LIST_KEYS, Acceptor
+from meshlb.core.consensus.attempt import (
+    ACCEPT,
+    AGREED,
+    BACKOFF,
+    DONE,
+    FETCH,
+    LOOK,
+    PREPARE,
+    REPLACE,
+    RESEND_S,
+    STAMP_RANDOM_BITS,
+    TURN,
+    Attempt,
+    AttemptPhase,
+    WallClockEstimate,
+    is_final,
+)
 from meshlb.core.consensus.ballots import (
     ZERO,
     BallotGenerator,
@@ -91,6 +99,7 @@ from meshlb.core.consensus.send_window import (
 )
 from meshlb.core.consensus.state import NO_QUORUM, NO_RECORD, LocalMember, Quorum
 from meshlb.core.consensus.value import OWN_KEYS, Ballot, Record, Value, VersionedAnswer
+from meshlb.core.consensus.without_votes import AbstentionMode, AttemptsWithoutVotes, ProposerSteps
 from meshlb.errors import MissedWritesError, NoMajorityError, RedisLimit, ValuesError
 from meshlb.model import NodeName
 from meshlb.records import dataclass
@@ -98,8 +107,6 @@ from meshlb.wire.values import (
     Accept,
     Agreed,
     DelegateAnswer,
-    DelegateAsk,
-    DelegateResult,
     KeyRecord,
     Look,
     Prepare,
@@ -115,13 +122,6 @@ CHANGE_TIMEOUT_S: Final = 5.0
 limited wait for its turn (`TURN_WAIT_S_MAX`).
 """
 
-RESEND_S: Final = 1.0
-"""How long to wait before asking a silent voter again.
-
-It may have dropped the request because it could not write to its disk. But if it is only busy,
-asking again gives it more to do. A lost stream needs no time-out, since all open requests are sent
-again on the new one.
-"""
 
 STRAGGLER_TIMEOUT_S: Final = 0.02
 """How long to wait for the remaining voters once the others have answered, but differently."""
@@ -163,133 +163,10 @@ LAST_WRITTEN_MAX: Final = 65_536
 """The most keys that this node remembers having written last; for others it prepares first."""
 
 
-STAMP_RANDOM_BITS: Final = 20
-"""The random bits of a `Ballot.stamp`, below its 43 bits of milliseconds."""
-
-
-AGREED: Final = RecordAnswer(0, Vote.DONE, ZERO, ZERO, None, ())
-"""Stands for a plain yes in `_Attempt.answers`: the voter has accepted the value, or has the same
-record as the reader. On the wire that is an `Agreed`.
-"""
-
-UNKNOWN_BALLOT: Final = Ballot(0, 0, 1)
-"""A placeholder for the ballot of a version or an attempt that only a delegate knows."""
-
 _accepted_ballot_of: Final = attrgetter("accepted")
 _proposals_of: Final = attrgetter("proposals")
 """Returns the ballots under which a change was sent in an Accept; any of them may still have won.
 """
-
-
-class WallClockEstimate:
-    """The wall clock, estimated from the last reading that this node was given."""
-
-    def __init__(self) -> None:
-        self.offset_ms: float | None = None
-        """How far it is ahead of the monotonic clock; None: unknown, and nothing expires."""
-
-    def wall_ms(self, now: float) -> float:
-        """Return the milliseconds since 1970, or 0 if the wall clock is unknown."""
-        return 0.0 if self.offset_ms is None else now * 1000 + self.offset_ms
-
-    def stamp(self, now: float, rng: random.Random) -> int:
-        """Return a unique stamp for a change in a minority; of two changes, the later one wins."""
-        return int(self.wall_ms(now)) << STAMP_RANDOM_BITS | rng.getrandbits(STAMP_RANDOM_BITS)
-
-
-class AttemptPhase(enum.Enum):
-    """What an attempt is waiting for."""
-
-    LOOK = enum.auto()
-    """The answers to a read that makes no promise."""
-    PREPARE = enum.auto()
-    ACCEPT = enum.auto()
-    BACKOFF = enum.auto()
-    """A timer; no request is open."""
-    FETCH = enum.auto()
-    """The value and its version, from a delegate."""
-    REPLACE = enum.auto()
-    """The result of a compare-and-swap at a delegate."""
-    TURN = enum.auto()
-    """Its turn to send a large value; no request is open."""
-
-
-LOOK, PREPARE, ACCEPT, BACKOFF, FETCH, REPLACE, TURN = AttemptPhase
-DONE: Final = Vote.DONE
-"""`Vote.DONE` as a global name, because looking up an attribute of an enum is slower."""
-
-
-@dataclass(slots=True)
-class _Attempt:
-    """The queued changes of one key, and the state of the Paxos round that carries them out."""
-
-    key: ValueKey
-    queue: list[ChangeRequested]
-    phase: AttemptPhase = BACKOFF
-    request: int = 0
-    """The number of the latest request, which its answers repeat."""
-    quorum: Quorum = NO_QUORUM
-    """The members that vote on this key, and how many of them are a majority."""
-    message: Prepare | Accept | Look | None = None
-    """The request that the voters are asked to answer now."""
-    recipients: Sequence[NodeName] = ()
-    """The few voters that were asked first, or the delegate; empty if all voters were asked."""
-    answers: dict[NodeName, RecordAnswer] = field(default_factory=dict)
-    has_refusal: bool = False
-    """Whether any voter has ever answered anything other than `DONE`."""
-    leased_until: dict[Ballot, float] = field(default_factory=dict)
-    """For each accepted ballot, until when its writer may still read that value under a lease.
-
-    Until then, promises are valid only together with the promise of that writer.
-    """
-    can_back_lease: bool = True
-    """Whether the answers can back a read lease; False once a voter may have ended its lease."""
-    local_record: Record = NO_RECORD
-    """The record that this node had when it asked."""
-    computed_reads: int = 0
-    """How many of the queued changes were applied to `local_record` and turned out to be reads."""
-    write_count: int = 0
-    """How many of the queued changes modified the value, each on top of the one before."""
-    proposed: Record = NO_RECORD
-    """The record that results from the queued changes."""
-    source_ballot: Ballot = ZERO
-    """The ballot of the record from which `proposed` was computed."""
-    batch_size: int = 0
-    """How many of the queued changes the present phase covers, from the first one."""
-    look_count: int = 0
-    """How many Looks were sent for this batch; at `LOOKS_MAX` a Prepare comes next."""
-    backoff_count: int = 0
-    sent_at: float = 0.0
-    """When the request was sent; in TURN, since when the wait has not extended the deadlines."""
-    resend_at: float = 0.0
-    extra_promises_until: float = math.inf
-    """When to stop waiting for promises beyond a majority; see `_missing_promises`."""
-    replaces_expired: bool = False
-    """Whether `proposed` replaces a value that has expired."""
-    expiry_ballots: set[Ballot] = field(default_factory=set)
-    """The ballots under which an expired value was proposed to be replaced."""
-    must_report_expiry: bool = False
-    """Whether one of `expiry_ballots` has taken effect, so that the expiry has to be reported."""
-    failed_delegates: tuple[NodeName, ...] = ()
-    """The delegates that have failed in this attempt."""
-    window: SendWindow | None = None
-    """The window in which the present batch has its turn, or waits for it."""
-
-
-class AbstentionMode(NamedTuple):
-    """How this member has to make its attempts while some voters abstain."""
-
-    lacks_votes: bool = False
-    """Whether the voters that still vote are too few for a majority."""
-    is_read_only: bool = False
-    """Whether this member can change no value itself."""
-    must_read_first: bool = False
-    """Whether this member is in a minority, and must first ask connected voters for newer records.
-    """
-    delegates: tuple[NodeName, ...] = ()
-    """The voters that can act for this member, if it abstains; the best one first."""
-    casting_voter: NodeName | None = None
-    """The voter whose record decides a read, if both of two voters abstain; see `pair`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -333,8 +210,8 @@ class Proposer:
         self._clock = clock
         self._clock_guesses = guesses
         self._rng = rng
-        self._attempts: dict[ValueKey, _Attempt] = {}
-        self._attempts_by_request: dict[int, _Attempt] = {}
+        self._attempts: dict[ValueKey, Attempt] = {}
+        self._attempts_by_request: dict[int, Attempt] = {}
         """The attempts by the number of their open request."""
         self._last_request = 0
         self._last_outbid_trip_s = 0.0
@@ -357,13 +234,26 @@ class Proposer:
         self.voters = NearestVoters(member)
         self.is_in_minority = False
         """Whether too few voters can be reached."""
-        self.abstention_mode = AbstentionMode()
+        steps = ProposerSteps(
+            begin=self._begin,
+            look=self._look,
+            look_again=self._look_again,
+            run_in_minority=self._run_in_minority,
+            apply_queued=self._apply_queued,
+            must_wait_for_turn=self._must_wait_for_turn,
+            finish_batch=self._finish_batch,
+            fail_changes=self._fail_changes,
+            error_for=self._error_for,
+            may_use_minority=self._may_use_minority,
+            renumber_request=self._renumber_request,
+        )
+        self.without_votes = AttemptsWithoutVotes(
+            member, acceptor, ballots, self.voters, clock, self.timers, rng, steps
+        )
         self._cannot_hold_vote = False
         """Whether abstentions prevent a normal vote, so that an attempt has to use a delegate, or
-        read from all voters (`_on_look_at_all`).
+        read from all voters.
         """
-        self.last_delegate_answer: DelegateAnswer | None = None
-        """The latest answer of a delegate while this member abstains."""
         self._postponed_until = -math.inf
         """Until when changes that a pause of this process has delayed may still be under way."""
         self.own_pending_votes: list[RequestNumber] = []
@@ -396,7 +286,7 @@ class Proposer:
         change.deadline = change.verifiable_until = now + CHANGE_TIMEOUT_S
         attempt = self._attempts.get(key)
         if attempt is None and len(self._attempts) < ATTEMPTS_MAX:
-            attempt = self._attempts[key] = _Attempt(key, [change])
+            attempt = self._attempts[key] = Attempt(key, [change])
             self._begin(attempt, now)
         elif attempt is not None and len(attempt.queue) < WAITING_PER_KEY_MAX:
             attempt.queue.append(change)
@@ -431,7 +321,7 @@ class Proposer:
             else self._clock_guesses.is_clock_unsettled
         )
 
-    def _begin(self, attempt: _Attempt, now: float) -> None:
+    def _begin(self, attempt: Attempt, now: float) -> None:
         """Start or restart an attempt, and choose its first phase."""
         if attempt.phase is REPLACE:
             # Only the delegate knows whether the write has taken effect, so it cannot be repeated.
@@ -451,7 +341,7 @@ class Proposer:
             self.timers.set(attempt.key, attempt.queue[0].deadline)
             return
         if self._cannot_hold_vote and attempt.key not in VOTER_LIST_KEYS:
-            self._begin_without_votes(attempt, now)
+            self.without_votes.begin(attempt, now)
             return
         if self.is_in_minority and attempt.key not in VOTER_LIST_KEYS:
             self._run_in_minority(attempt, now)
@@ -485,7 +375,7 @@ class Proposer:
         else:
             self._prepare(attempt, now)
 
-    def _should_yield(self, attempt: _Attempt) -> bool:
+    def _should_yield(self, attempt: Attempt) -> bool:
         """Return whether this member's last attempt has won, and another member's is under way.
 
         A Prepare would outbid the other member, however long it has waited. A Look lets it finish.
@@ -498,7 +388,7 @@ class Proposer:
             and not is_settled(accepted, promised, accepted)
         )
 
-    def _is_sole_voter(self, attempt: _Attempt, now: float) -> bool:
+    def _is_sole_voter(self, attempt: Attempt, now: float) -> bool:
         """Return whether this is the only voter and no lease is open, so it needs no PREPARE."""
         return (
             attempt.quorum.names == (self._name,)
@@ -512,11 +402,11 @@ class Proposer:
         # The first list of voters, or one after most were lost, cannot be decided by the voters.
         return self.founding_quorum if key == FOUNDING_KEY else self._member.quorum
 
-    def _is_of_current_list(self, attempt: _Attempt, record: Record) -> bool:
+    def _is_of_current_list(self, attempt: Attempt, record: Record) -> bool:
         """Return whether `record` was accepted under the present list of voters."""
         return list_number_of(record.accepted) == attempt.quorum.list_number
 
-    def _look(self, attempt: _Attempt, now: float) -> None:
+    def _look(self, attempt: Attempt, now: float) -> None:
         attempt.look_count += 1
         attempt.batch_size = len(attempt.queue)
         request = self._next_request(attempt)
@@ -524,7 +414,7 @@ class Proposer:
         message = Look(request, list_number, attempt.key, attempt.local_record.accepted)
         self._send_request(attempt, LOOK, message, now)
 
-    def _prepare(self, attempt: _Attempt, now: float) -> None:
+    def _prepare(self, attempt: Attempt, now: float) -> None:
         if self._cannot_hold_vote and attempt.key not in VOTER_LIST_KEYS:  # A Prepare needs votes.
             self._fail_changes(attempt, list(attempt.queue), now)
             return
@@ -544,7 +434,7 @@ class Proposer:
         message = Prepare(request, list_number, attempt.key, ballot, attempt.local_record.accepted)
         self._send_request(attempt, PREPARE, message, now)
 
-    def _accept(self, attempt: _Attempt, ballot: Ballot, now: float) -> None:
+    def _accept(self, attempt: Attempt, ballot: Ballot, now: float) -> None:
         """Propose the value that was computed last."""
         if self._must_wait_for_turn(attempt, attempt.proposed.value, now):
             return
@@ -582,7 +472,7 @@ class Proposer:
         )
         self._send_request(attempt, ACCEPT, message, now)
 
-    def _back_off(self, attempt: _Attempt, now: float) -> None:
+    def _back_off(self, attempt: Attempt, now: float) -> None:
         """Let the proposer that has outbid this node finish; wait longer each time."""
         self._forget_request(attempt)
         attempt.phase = BACKOFF
@@ -598,7 +488,7 @@ class Proposer:
         self.timers.set(attempt.key, min(now + wait_s, attempt.queue[0].deadline))
 
     def _send_request(
-        self, attempt: _Attempt, phase: AttemptPhase, message: Prepare | Accept | Look, now: float
+        self, attempt: Attempt, phase: AttemptPhase, message: Prepare | Accept | Look, now: float
     ) -> None:
         """Enter `phase`, and send its request to the voters."""
         attempt.phase = phase
@@ -633,7 +523,7 @@ class Proposer:
         if has_vote and (phase is not ACCEPT or attempt.quorum.majority == 1):
             self._vote_locally(attempt, message, now)
 
-    def _prepare_at_others(self, attempt: _Attempt, now: float) -> None:
+    def _prepare_at_others(self, attempt: Attempt, now: float) -> None:
         """Send the Prepare to the remaining voters, after only a few were asked first."""
         assert attempt.message is not None
         for name in attempt.quorum.names:
@@ -641,15 +531,13 @@ class Proposer:
                 self._member.send(name, attempt.message, before_commit=True)
         self._wait_for_all(attempt, now)
 
-    def _wait_for_all(self, attempt: _Attempt, now: float) -> None:
+    def _wait_for_all(self, attempt: Attempt, now: float) -> None:
         """Note that all voters have been asked now, and set the timer for asking again."""
         attempt.recipients = ()
         attempt.resend_at = now + RESEND_S
         self.timers.set(attempt.key, min(attempt.resend_at, attempt.queue[0].deadline))
 
-    def _vote_locally(
-        self, attempt: _Attempt, message: Prepare | Accept | Look, now: float
-    ) -> None:
+    def _vote_locally(self, attempt: Attempt, message: Prepare | Accept | Look, now: float) -> None:
         """Ask this node's own acceptor, whose vote counts once it is on disk, like any other.
 
         An Accept comes here only once no other voter is needed. Otherwise a change that was
@@ -669,20 +557,23 @@ class Proposer:
         else:
             self._member.effects.append(OwnVote(answer))
 
-    def _next_request(self, attempt: _Attempt) -> int:
+    def _next_request(self, attempt: Attempt) -> int:
         """Give `attempt` a new request number, so that answers to its last one are ignored."""
-        self._attempts_by_request.pop(attempt.request, None)
         self._last_request += 1
-        attempt.request = self._last_request
-        self._attempts_by_request[attempt.request] = attempt
+        self._renumber_request(attempt, self._last_request)
         return attempt.request
 
-    def _forget_request(self, attempt: _Attempt) -> None:
+    def _renumber_request(self, attempt: Attempt, request: int) -> None:
+        self._attempts_by_request.pop(attempt.request, None)
+        attempt.request = request
+        self._attempts_by_request[request] = attempt
+
+    def _forget_request(self, attempt: Attempt) -> None:
         self._attempts_by_request.pop(attempt.request, None)
 
     # Turns for large values --------------------------------------------------------------
 
-    def _must_wait_for_turn(self, attempt: _Attempt, value: Value | None, now: float) -> bool:
+    def _must_wait_for_turn(self, attempt: Attempt, value: Value | None, now: float) -> bool:
         """Take a turn to send `value`, or else park the attempt and return True."""
         if value is None or len(value.data) <= SMALL_VALUE_BYTES_MAX:
             return False
@@ -705,7 +596,7 @@ class Proposer:
         self.timers.set(attempt.key, attempt.queue[0].deadline)
         return True
 
-    def _end_turn(self, attempt: _Attempt, now: float) -> None:
+    def _end_turn(self, attempt: Attempt, now: float) -> None:
         """Give up the attempt's turn or its place in the queue, and wake those that are next."""
         if attempt.window is None:
             return
@@ -714,7 +605,7 @@ class Proposer:
                 self.timers.set(key, now)
         attempt.window = None
 
-    def _extend_for_wait(self, attempt: _Attempt) -> None:
+    def _extend_for_wait(self, attempt: Attempt) -> None:
         """Give clients' changes back the time in which the writes ahead of them have succeeded.
 
         Internal changes keep their deadlines: they are repeated, or another member times them out.
@@ -766,7 +657,7 @@ class Proposer:
                 self._count_vote(voter, attempt, AGREED, now)
 
     def _count_vote(
-        self, voter: NodeName, attempt: _Attempt, answer: RecordAnswer, now: float
+        self, voter: NodeName, attempt: Attempt, answer: RecordAnswer, now: float
     ) -> None:
         """Count a voter's answer, and go on if it decides the phase."""
         attempt.answers[voter] = answer
@@ -794,7 +685,7 @@ class Proposer:
         elif answer.vote is Vote.OUTBID:  # The others may stay silent.
             self.timers.expedite(attempt.key, now + STRAGGLER_TIMEOUT_S)
 
-    def _is_own_vote_deciding(self, attempt: _Attempt, yes_count: int) -> bool:
+    def _is_own_vote_deciding(self, attempt: Attempt, yes_count: int) -> bool:
         """Return whether this member's vote completes the majority that accepts a value."""
         return (
             attempt.phase is ACCEPT
@@ -805,7 +696,7 @@ class Proposer:
             and self._acceptor.votes_on(attempt.key)
         )
 
-    def _on_look_majority(self, attempt: _Attempt, answers: list[RecordAnswer], now: float) -> None:
+    def _on_look_majority(self, attempt: Attempt, answers: list[RecordAnswer], now: float) -> None:
         """Use the newest record if a majority has it with no write pending; else keep asking."""
         quorum = attempt.quorum
         record = attempt.local_record
@@ -824,7 +715,7 @@ class Proposer:
                 [is_settled(vote.accepted, vote.promised, newest.accepted) for vote in answers]
             )
         if needs_all_voters:
-            self._on_look_at_all(attempt, record, settled_count, now)
+            self.without_votes.on_look_at_all(attempt, record, settled_count, now)
         elif settled_count >= quorum.majority:
             self._on_settled_record(attempt, record, now)
         elif len(attempt.answers) == len(quorum.names):
@@ -838,9 +729,9 @@ class Proposer:
             # The first majority disagrees. The rest may be down, so wait for them only briefly.
             self.timers.set(attempt.key, min(now + STRAGGLER_TIMEOUT_S, attempt.queue[0].deadline))
 
-    def _on_settled_record(self, attempt: _Attempt, record: Record, now: float) -> None:
+    def _on_settled_record(self, attempt: Attempt, record: Record, now: float) -> None:
         """Answer with `record`, which a majority has accepted; nothing else is under way."""
-        if not _is_final(record.accepted, attempt.quorum.list_number):
+        if not is_final(record.accepted, attempt.quorum.list_number):
             self._prepare(attempt, now)  # Have the voters agree on it first.
             return
         if record is attempt.local_record and attempt.computed_reads == attempt.batch_size:
@@ -863,7 +754,7 @@ class Proposer:
         else:
             self._finish_batch(attempt, record.accepted, now)
 
-    def _look_again(self, attempt: _Attempt, now: float) -> None:
+    def _look_again(self, attempt: Attempt, now: float) -> None:
         """Back off so that another proposer's write can end; after `LOOKS_MAX`, finish it here."""
         if attempt.look_count < LOOKS_MAX:
             self._back_off(attempt, now)
@@ -871,7 +762,7 @@ class Proposer:
             self._prepare(attempt, now)
 
     def _on_promise_majority(
-        self, attempt: _Attempt, promises: list[RecordAnswer], now: float
+        self, attempt: Attempt, promises: list[RecordAnswer], now: float
     ) -> None:
         """Handle a majority of promises: propose on top of the newest record among them."""
         assert isinstance(attempt.message, Prepare)
@@ -910,7 +801,7 @@ class Proposer:
             self._back_off(attempt, now)
 
     def _missing_promises(
-        self, attempt: _Attempt, newest: RecordAnswer, now: float
+        self, attempt: Attempt, newest: RecordAnswer, now: float
     ) -> set[NodeName]:
         """Return the members whose promises are still needed in addition to those of a majority."""
         is_from_minority = newest.accepted.stamp or attempt.local_record.accepted.stamp
@@ -929,7 +820,7 @@ class Proposer:
         promised = (name for name, answer in attempt.answers.items() if answer.vote is DONE)
         return names.difference(promised, self._member.abstainers)
 
-    def _on_accept_majority(self, attempt: _Attempt, now: float) -> None:
+    def _on_accept_majority(self, attempt: Attempt, now: float) -> None:
         """End the batch of changes, now that a majority has accepted its result."""
         self._unanswered_accepts.pop(attempt.key, None)
         self._last_written[attempt.key] = attempt.proposed.accepted
@@ -939,7 +830,7 @@ class Proposer:
         self._allow_local_reads(attempt, attempt.proposed, now)
         self._finish_batch(attempt, attempt.proposed.accepted, now)
 
-    def _allow_local_reads(self, attempt: _Attempt, record: Record, now: float) -> None:
+    def _allow_local_reads(self, attempt: Attempt, record: Record, now: float) -> None:
         """Allow local reads of `record`, which a majority has without a later promise."""
         if (
             self._leases.may_add(record)
@@ -961,15 +852,15 @@ class Proposer:
     ) -> None:
         """Set how attempts are made from now on, and whether too few voters can be reached."""
         has_new_quorum = own_quorum is not self.own_quorum
-        has_changed = has_new_quorum or abstentions != self.abstention_mode
+        has_changed = has_new_quorum or abstentions != self.without_votes.mode
         if not has_changed and is_in_minority == self.is_in_minority:
             return
         self.own_quorum = own_quorum
-        self.abstention_mode = abstentions
+        self.without_votes.mode = abstentions
         self.is_in_minority = is_in_minority
         self._cannot_hold_vote = abstentions.is_read_only or abstentions.must_read_first
         if not abstentions.delegates:
-            self.last_delegate_answer = None
+            self.without_votes.last_delegate_answer = None
         self._last_written.clear()
         self._leases.clear()
 
@@ -992,172 +883,10 @@ class Proposer:
         for attempt in self._attempts.values():
             attempt.can_back_lease = False
 
-    @property
-    def can_read_without_votes(self) -> bool:
-        """Whether enough voters are connected to find the latest value without their votes."""
-        quorum = self._member.quorum
-        reachable_count = len(self.voters.reachable)
-        if self._acceptor.is_voter:
-            reachable_count += 1
-        return reachable_count >= max(
-            quorum.majority, len(quorum.valid_voters) if self._needs_all_answers else 0
-        )
-
-    @property
-    def _needs_all_answers(self) -> bool:
-        """Whether a read needs the answers of all valid voters, and then takes the newest record.
-
-        That is so if any voter may have changed values as a minority, and there is no delegate.
-        """
-        mode = self.abstention_mode
-        allows_minority = self._member.mode == "available" and len(self._member.quorum.names) > 1
-        return allows_minority and mode.lacks_votes and mode.is_read_only and not mode.delegates
-
-    def _begin_without_votes(self, attempt: _Attempt, now: float) -> None:
-        """Start with a delegate, or else with a read from all voters; fail if neither works."""
-        mode = self.abstention_mode
-        # Settling an earlier ACCEPT needs a new ballot, and so does offering the voters a record.
-        need_ballot = [
-            change for change in attempt.queue if change.proposals or change.offered is not None
-        ]
-        if need_ballot and mode.is_read_only:
-            self._fail_changes(attempt, need_ballot, now)
-        elif delegates := self._remaining_delegates(attempt):
-            attempt.recipients = delegates[:1]
-            attempt.batch_size = len(attempt.queue)
-            self._ask_delegate(attempt, None, now)
-        elif self.can_read_without_votes and not mode.delegates:
-            attempt.quorum = self._member.quorum
-            attempt.local_record = self._acceptor.record_of(attempt.key)
-            self._look(attempt, now)
-        else:
-            self._fail_changes(attempt, list(attempt.queue), now)
-
-    def _on_look_at_all(
-        self, attempt: _Attempt, newest: Record, settled_count: int, now: float
-    ) -> None:
-        """Handle the answers so far to a Look at all voters, while some voters abstain.
-
-        Args:
-            newest: the newest record in the answers.
-            settled_count: how many voters have that record, with no write under way.
-        """
-        quorum = attempt.quorum
-        accepted = newest.accepted
-        all_have_answered = attempt.answers.keys() >= set(self.voters.reachable)
-        if self.abstention_mode.must_read_first:
-            # This member acts as a minority, but on top of the newest record that it can reach.
-            if all_have_answered:
-                self._acceptor.learn(KeyRecord(attempt.key, accepted, newest.value, newest.earlier))
-                self._run_in_minority(attempt, now)
-            return
-
-        # Decide whether `newest` is certainly the latest record. Valid voters are those for which
-        # tombstones are still kept; the records of the others do not count.
-        if self._needs_all_answers:
-            is_latest = attempt.answers.keys() >= set(quorum.valid_voters)
-        elif (casting_voter := self.abstention_mode.casting_voter) is not None:
-            is_latest = not accepted.stamp and _has_settled(attempt, casting_voter, accepted)
-        elif _is_final(accepted, quorum.list_number):
-            is_latest = settled_count >= quorum.majority
-        else:  # A record from an old list of voters is final only if all voters have it.
-            is_latest = settled_count == len(quorum.names) and not accepted.stamp
-        if not is_latest:
-            if all_have_answered:
-                self._look_again(attempt, now)
-            return
-
-        # This member cannot write, so it answers the reads, and fails each change that would write.
-        wall_ms = self._clock.wall_ms(now)
-        attempt.write_count = 0
-        for change in attempt.queue[: attempt.batch_size]:
-            if apply_changes(
-                [change], newest, now, wall_ms=wall_ms, store=self._ballots.store_id
-            ).write_count:
-                change.answer = self._error_for(change)
-        self._finish_batch(attempt, accepted, now)
-
-    def _remaining_delegates(self, attempt: _Attempt) -> list[NodeName]:
-        """Return the delegates that have not failed in this attempt, the best first."""
-        return [
-            name for name in self.abstention_mode.delegates if name not in attempt.failed_delegates
-        ]
-
-    def _ask_delegate(self, attempt: _Attempt, fetched: DelegateAnswer | None, now: float) -> None:
-        """Ask the delegate for the value; or, once that is `fetched`, to replace it."""
-        # A slow delegate may answer a request of an earlier process, so the number is random. Its
-        # top bit keeps it apart from the counted ones.
-        self._forget_request(attempt)
-        attempt.request = self._rng.getrandbits(62) | 1 << 62
-        attempt.message = None
-        self._attempts_by_request[attempt.request] = attempt
-
-        common_fields = attempt.request, attempt.key, int(self._clock.wall_ms(now))
-        self.timers.set(attempt.key, attempt.queue[0].deadline)
-        if fetched is None:
-            attempt.phase = FETCH
-            message = DelegateAsk(*common_fields, since=None, has_value=False, value=None)
-            # If this delegate stays silent, leave time to try the next one.
-            if len(self._remaining_delegates(attempt)) > 1:
-                self.timers.expedite(attempt.key, now + RESEND_S)
-        else:
-            attempt.phase = REPLACE
-            has_value = fetched.value is not None
-            message = DelegateAsk(
-                *common_fields, fetched.version, has_value, attempt.proposed.value
-            )
-            # From now on, these changes may take effect.
-            for change in attempt.queue[: attempt.batch_size]:
-                change.proposals[UNKNOWN_BALLOT] = change.answer
-        self._member.send(attempt.recipients[0], message, before_commit=True)
-
     def on_delegate_answer(self, sender: NodeName, answer: DelegateAnswer, now: float) -> None:
-        """Handle the answer of a delegate."""
-        attempt = self._attempts_by_request.get(answer.request)
-        if (
-            attempt is None
-            or attempt.phase not in (FETCH, REPLACE)
-            or sender not in attempt.recipients
-        ):
-            return
-        is_done = answer.result is DelegateResult.DONE
-        if is_done and self._member.abstains:
-            self.last_delegate_answer = answer
-
-        if attempt.phase is REPLACE:
-            self._on_replace_answer(attempt, answer, now)
-        elif not is_done or (answer.is_alone and not self._accepts_minority_delegate(attempt)):
-            # The fetch has failed, or the delegate has no majority: try the next delegate.
-            attempt.failed_delegates += (sender,)
-            self._begin(attempt, now)
-        else:
-            record = Record(ZERO, answer.version or UNKNOWN_BALLOT, answer.value)
-            self._apply_queued(attempt, record, now, attempt.batch_size)
-            if not attempt.write_count:
-                self._finish_batch(attempt, answer.version, now)
-            elif not self._must_wait_for_turn(attempt, attempt.proposed.value, now):
-                # Without a version, the value has changed again already, so fetch it once more.
-                self._ask_delegate(attempt, None if answer.version is None else answer, now)
-
-    def _accepts_minority_delegate(self, attempt: _Attempt) -> bool:
-        """Return whether to accept a delegate without a majority, because no other one is left."""
-        return self._may_use_minority(attempt.key) and len(self._remaining_delegates(attempt)) == 1
-
-    def _on_replace_answer(self, attempt: _Attempt, answer: DelegateAnswer, now: float) -> None:
-        """Handle the result of a compare-and-swap at the delegate."""
-        if answer.result is DelegateResult.DONE:
-            attempt.phase = BACKOFF
-            self._finish_batch(attempt, answer.version, now)
-            return
-        # If nothing was changed, the changes can be tried again. If that is unknown, the phase
-        # stays REPLACE, and `_begin` fails them.
-        if answer.result is not DelegateResult.UNKNOWN:
-            attempt.phase = BACKOFF
-            for change in attempt.queue:
-                change.proposals.clear()
-        if answer.result is DelegateResult.REFUSED:
-            attempt.failed_delegates += tuple(attempt.recipients)
-        self._begin(attempt, now)
+        """Handle the answer of a delegate, unless its attempt has moved on."""
+        if (attempt := self._attempts_by_request.get(answer.request)) is not None:
+            self.without_votes.on_delegate_answer(attempt, sender, answer, now)
 
     def on_peer_lost(self, peer: NodeName, now: float) -> None:
         """Stop waiting for an answer that only `peer` can give."""
@@ -1169,7 +898,7 @@ class Proposer:
     # Changes -----------------------------------------------------------------------------
 
     def _apply_queued(
-        self, attempt: _Attempt, record: Record, now: float, count: int | None = None
+        self, attempt: Attempt, record: Record, now: float, count: int | None = None
     ) -> bool:
         """Apply the queued changes to `record`; return whether the result has to be written.
 
@@ -1193,7 +922,7 @@ class Proposer:
         # Even a read has to write if it finds an expired value, in order to delete that.
         return result.write_count > 0 or result.record.value is not record.value
 
-    def _finish_batch(self, attempt: _Attempt, version: Ballot | None, now: float) -> None:
+    def _finish_batch(self, attempt: Attempt, version: Ballot | None, now: float) -> None:
         """Answer the current batch of changes, which resulted in `version`, and start the next."""
         batch = attempt.queue[: attempt.batch_size]
         del attempt.queue[: attempt.batch_size]
@@ -1245,7 +974,7 @@ class Proposer:
         lacks_records = bool(self.voters.reachable) and not self._acceptor.is_voter
         return lacks_records or not self._may_use_minority(key)
 
-    def _run_in_minority(self, attempt: _Attempt, now: float) -> None:
+    def _run_in_minority(self, attempt: Attempt, now: float) -> None:
         """Change this member's own records provisionally, without a majority, or refuse."""
         # An offer, which asks the voters to adopt a record that they may lack, needs a majority.
         refused = [
@@ -1293,7 +1022,7 @@ class Proposer:
         self._finish_batch(attempt, accepted, now)
 
     def _minority_stamp(
-        self, attempt: _Attempt, record: Record, now: float
+        self, attempt: Attempt, record: Record, now: float
     ) -> tuple[int, tuple[Ballot, ...]]:
         """Return the `Ballot.stamp` for a change of `record` that is made in a minority.
 
@@ -1321,7 +1050,7 @@ class Proposer:
                     changed_at = sent_at
         return max(self._clock.stamp(changed_at, self._rng), stamp_min), superseded
 
-    def _start_next_batch(self, attempt: _Attempt, now: float) -> None:
+    def _start_next_batch(self, attempt: Attempt, now: float) -> None:
         """Start over for the changes that are still queued, or end the attempt if none are."""
         self._forget_request(attempt)
         if attempt.window is not None:
@@ -1371,7 +1100,9 @@ class Proposer:
                 self._fail_changes(attempt, overdue, now)
             elif attempt.phase is TURN:  # It is parked again if its turn has not come yet.
                 self._begin(attempt, now)
-            elif attempt.phase is FETCH and len(self._remaining_delegates(attempt)) > 1:
+            elif (
+                attempt.phase is FETCH and len(self.without_votes.remaining_delegates(attempt)) > 1
+            ):
                 # The delegate is silent. A fetch changes nothing, so it is safe to ask the next.
                 attempt.failed_delegates += tuple(attempt.recipients)
                 self._begin(attempt, now)
@@ -1416,12 +1147,12 @@ class Proposer:
             return ValuesError("MISCONF", f"{self._member.abstains}; {outcome}")
         if self.awaited_voters:
             return MissedWritesError(self.awaited_voters, outcome)
-        if self.abstention_mode.lacks_votes:
+        if self.without_votes.mode.lacks_votes:
             names = ", ".join(sorted(self._member.abstainers))
             return NoMajorityError(f"too few members can vote without {names}; {outcome}")
         return NoMajorityError(f"too few members answer; {outcome}")
 
-    def _fail_changes(self, attempt: _Attempt, failed: list[ChangeRequested], now: float) -> None:
+    def _fail_changes(self, attempt: Attempt, failed: list[ChangeRequested], now: float) -> None:
         """Fail the given changes of `attempt`, and continue with its other ones."""
         for change in failed:
             self._report_result(change, error=self._error_for(change))
@@ -1429,7 +1160,7 @@ class Proposer:
         attempt.queue = [change for change in attempt.queue if change.token not in tokens]
         self._start_next_batch(attempt, now)
 
-    def _resend(self, attempt: _Attempt, now: float) -> None:
+    def _resend(self, attempt: Attempt, now: float) -> None:
         """Ask all voters that have not answered."""
         assert attempt.message is not None
         if attempt.phase is ACCEPT and attempt.window is not None:
@@ -1531,19 +1262,11 @@ class Proposer:
                 self._begin(attempt, now)
 
 
-def _yes_votes(attempt: _Attempt) -> list[RecordAnswer]:
+def _yes_votes(attempt: Attempt) -> list[RecordAnswer]:
     return [answer for answer in attempt.answers.values() if answer.vote is DONE]
 
 
-def _has_settled(attempt: _Attempt, voter: NodeName, accepted: Ballot) -> bool:
-    """Return whether `voter` has answered a Look with that ballot, and no write is under way."""
-    answer = attempt.answers.get(voter)
-    if answer is AGREED:
-        return attempt.local_record.accepted == accepted
-    return answer is not None and is_settled(answer.accepted, answer.promised, accepted)
-
-
-def _only_repeats(attempt: _Attempt) -> bool:
+def _only_repeats(attempt: Attempt) -> bool:
     """Return whether all queued changes that modify the value have been proposed before."""
     # `writes_seen` counts the batch's writes up to and including that change.
     return any(
@@ -1551,9 +1274,7 @@ def _only_repeats(attempt: _Attempt) -> bool:
     )
 
 
-def _winning_record(
-    attempt: _Attempt, newest: RecordAnswer, promises: list[RecordAnswer]
-) -> Record:
+def _winning_record(attempt: Attempt, newest: RecordAnswer, promises: list[RecordAnswer]) -> Record:
     """Return the record of `newest`, or one that was made in a minority and supersedes it."""
     latest = _record_from(newest, attempt.local_record)
     for answer in promises:
@@ -1562,7 +1283,7 @@ def _winning_record(
     return latest
 
 
-def _rank_offers(attempt: _Attempt, rival: Ballot) -> None:
+def _rank_offers(attempt: Attempt, rival: Ballot) -> None:
     """Let offers of this member's own record compete with the ballot `rival` of the voters.
 
     If that record supersedes the rival's attempt, the offer has to be valid on top of that attempt.
@@ -1573,7 +1294,7 @@ def _rank_offers(attempt: _Attempt, rival: Ballot) -> None:
 
 
 def _answer_with_majority_list(
-    attempt: _Attempt, promises: list[RecordAnswer]
+    attempt: Attempt, promises: list[RecordAnswer]
 ) -> RecordAnswer | None:
     """Return an answer with the list of voters that a majority has accepted, if there is one.
 
@@ -1590,16 +1311,6 @@ def _answer_with_majority_list(
 def _is_unchanged_since(record: Record, leased_ballot: Ballot | None) -> bool:
     """Return whether `record` has the ballot `leased_ballot`, and no other attempt is under way."""
     return record.accepted == leased_ballot and record.promised == next_ballot(leased_ballot)
-
-
-def _is_final(accepted: Ballot, list_number: int) -> bool:
-    """Return whether a record that a majority has is final, so that a read may return it.
-
-    `list_number` is that of the current list of voters. If the record was accepted under a list two
-    or more before that one, an attempt that did not see it may still be under way. And a change
-    made in a minority (with a stamp) loses to an attempt that did not see it.
-    """
-    return accepted == ZERO or (accepted.stamp == 0 and list_number_of(accepted) >= list_number - 1)
 
 
 def _record_from(answer: RecordAnswer, local_record: Record) -> Record:

@@ -28,11 +28,12 @@ from typing import Any, Final
 
 from meshlb.core.clock.ticks import next_tick
 from meshlb.core.consensus.acceptor import Acceptor
+from meshlb.core.consensus.attempt import WallClockEstimate
 from meshlb.core.consensus.ballots import ZERO
 from meshlb.core.consensus.changes import EXPIRED_KEPT_MS, began_in_minority
 from meshlb.core.consensus.due_keys import tombstone_bytes
 from meshlb.core.consensus.guesses import UNDO_NOTE_PREFIX, ClockGuesses
-from meshlb.core.consensus.proposer import CompletedChange, WallClockEstimate
+from meshlb.core.consensus.proposer import CompletedChange
 from meshlb.core.consensus.state import NO_RECORD, LocalMember, StrayState
 from meshlb.core.consensus.value import Ballot, Change, Record, RecordStore, Value
 from meshlb.model import NodeName

@@ -24,7 +24,7 @@ from array import array
 from collections.abc import Callable, Iterable
 from typing import cast
 
-from meshlb.core.affinity.pins.table import CHANGE_COUNTERS, counter_index_of
+from meshlb.core.pins.change_counters import CHANGE_COUNTERS, counter_index_of
 from meshlb.core.pins.pin import Pin, same_pin
 from meshlb.hooks import Notification
 from meshlb.model import SESSION_KEY_BYTES, SessionKey

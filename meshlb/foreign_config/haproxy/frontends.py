@@ -20,7 +20,8 @@ from meshlb.foreign_config.haproxy.answers import error_pages_of
 from meshlb.foreign_config.haproxy.binds import BindReader, GlobalState, addresses_of
 from meshlb.foreign_config.haproxy.conditions import ConditionContext
 from meshlb.foreign_config.haproxy.logs import log_options
-from meshlb.foreign_config.haproxy.routes import NO_ROUTES_ADVICE, ListenerRoutes, ProxySection
+from meshlb.foreign_config.haproxy.routes import NO_ROUTES_ADVICE, ListenerRoutes
+from meshlb.foreign_config.haproxy.rule_conditions import ProxySection
 from meshlb.foreign_config.haproxy.rules import Target
 from meshlb.foreign_config.haproxy.syntax import Line, Section, last_line, timeout_of
 from meshlb.foreign_config.notes import NOT_STICKY, ROUTE_LOST, UsedLines

@@ -10,22 +10,15 @@ case. Routes are a flat list, so a backend's rules are combined with a precondit
 condition that leads to the backend. If `use_backend api if A` leads to `http-request deny if B`,
 the routes are "A and B: refuse", and then "A: pool api".
 
-Some rules edit the request, as `set-header` and `replace-path` do. HAProxy's later rules see the
-edited request, but routes match only what the client sent.
-
-A context's `match_effect` says in which direction a converted test may err: with `DENIES` it may
-match more requests than in HAProxy, and with `ALLOWS` fewer; a `NEUTRAL` rule neither denies nor
-allows. `must_be_exact` forbids other approximations. A phase is a set of rules that HAProxy
-evaluates together, such as all `http-request` lines; phases are numbered in their order.
+`rule_conditions` converts the conditions, and `edits` the rules that change headers and paths.
 """
 
 import re
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import field, replace
 from itertools import groupby, takewhile
 from typing import Final
 
-from meshlb.core.protocols.http.placeholders import HOST
 from meshlb.foreign_config.defaults import DOT_SEGMENT, DOT_SEGMENT_DEFAULT
 from meshlb.foreign_config.draft import (
     CASE_SENSITIVE_ADVICE,
@@ -37,7 +30,6 @@ from meshlb.foreign_config.draft import (
     Options,
     Requests,
     Row,
-    is_valid_option,
 )
 from meshlb.foreign_config.haproxy import access
 from meshlb.foreign_config.haproxy.answers import (
@@ -55,12 +47,20 @@ from meshlb.foreign_config.haproxy.conditions import (
     NEUTRAL,
     Acls,
     ConditionContext,
-    condition_of,
     ports_by_host_in,
-    statuses_in,
     tests_in,
 )
-from meshlb.foreign_config.haproxy.fields import header_edit_of, path_rewrite_of
+from meshlb.foreign_config.haproxy.edits import ListenerEdits
+from meshlb.foreign_config.haproxy.fields import path_rewrite_of
+from meshlb.foreign_config.haproxy.rule_conditions import (
+    AFTER_EDIT_ADVICE,
+    SWITCHING_RULES,
+    UNROUTABLE,
+    ProxySection,
+    RuleConditions,
+    has_path,
+    is_routable,
+)
 from meshlb.foreign_config.haproxy.rules import (
     RuleLimit,
     Target,
@@ -74,7 +74,6 @@ from meshlb.foreign_config.haproxy.syntax import (
     last_line,
     match_map_lookup,
     read_map,
-    unset_variables_in_action,
     use_last_line,
     word_after,
 )
@@ -88,15 +87,13 @@ from meshlb.foreign_config.routing.criteria import (
     Criterion,
     all_of,
     any_of,
-    negated,
     one_of,
     sorted_criteria,
     to_route_options,
 )
-from meshlb.foreign_config.routing.expressions import path_expression, path_regex_condition
+from meshlb.foreign_config.routing.expressions import path_regex_condition
 from meshlb.foreign_config.routing.limits import add_limit
 from meshlb.foreign_config.routing.ordered_rules import OrderedRules
-from meshlb.foreign_config.routing.path_prefixes import prefixes_of, prefixes_to_strip
 from meshlb.foreign_config.source import SourceLine, UnreadableError
 from meshlb.records import dataclass
 
@@ -114,23 +111,7 @@ _HOST_PORT_ADVICE: Final = (
     "routes ignore the port in Host, so an earlier rule for this host may get these requests: "
     "give each port a frontend of its own, and import again"
 )
-_PROXY_PORT_ADVICE: Final = (
-    "tested the port in the PROXY header, and now that of the listener: if they differ, test the "
-    "listener's port, and import again"
-)
-_AFTER_EDIT_ADVICE: Final = "tests the request after a change, but routes match what clients send"
-_COPY_AFTER_EDIT_ADVICE: Final = (
-    "now has the host and the URL that the client sent, and not those after an earlier change"
-)
-_OVERRIDDEN_EDIT_ADVICE: Final = (
-    "no longer overrides another rule that sets this header: remove that value from `headers`"
-)
-_ADDED_VALUE_ADVICE: Final = (
-    "may no longer keep the value of an earlier rule: check that `set_request` lists both"
-)
 
-HEADER_EDIT_CASES_MAX: Final = 10
-"""The most cases in the condition of a header edit, as each can multiply the later routes."""
 
 NO_ROUTES_ADVICE: Final = "a TCP listener has no routes: restrict the port with a packet filter"
 
@@ -139,64 +120,6 @@ PRIVATE_NETWORKS: Final = (
     *("fc00::/7", "fe80::/10", "::1"),
 )
 """The only networks that see a stats page without a password; few are meant to be public."""
-
-MERGED_SLASHES_ADVICE: Final = (
-    "`rewrite` merges repeated slashes and resolves `.` and `..`, which HAProxy passed on: check "
-    "that the application has no paths such as `/img/https://host/a.jpg`"
-)
-_UNANCHORED_ADVICE: Final = (
-    "has no `^`, and paths with this text in the middle are no longer rewritten as in HAProxy: see "
-    "`path_regex` and `rewrite` of a route"
-)
-_NO_REWRITE_ADVICE: Final = (
-    "meshlb cannot convert this pattern, so the path stays as it is: see `rewrite` of a route"
-)
-
-_SWITCHING_RULES: Final = ("use_backend", "default_backend")
-"""The keywords of the backend switching rules, which choose the backend for a request."""
-
-_UNROUTABLE: Final = ("unknown", "login", "over", "status")
-"""The kinds of criteria that no route can test; `over` means that a client exceeds a rate."""
-
-
-@dataclass(slots=True)
-class ProxySection:
-    """A `frontend`, `backend` or `listen` section, and how it handles the requests that reach it.
-
-    Attributes:
-        name: the name of the section.
-        lines: the lines of its `defaults`, followed by its own.
-        acls: the ACLs among those lines.
-        pool: the name of the pool that was made of its servers; empty for a frontend.
-        can_serve: whether it has anything to pass requests to; an empty backend only answers 503.
-        rules: its rules, in the order of evaluation.
-        request_edits: the rules that change the request or the client's address for later rules.
-    """
-
-    name: str
-    lines: Sequence[Line]
-    acls: Acls
-    pool: str = ""
-    can_serve: bool = False
-    rules: list[Line] = field(init=False)
-    request_edits: list[Line] = field(init=False)
-
-    def __post_init__(self) -> None:
-        self.rules = access.rules_in_evaluation_order(self.lines)
-        self.request_edits = [
-            rule for rule in self.rules if access.tests_affected_by(rule) or _sets_address(rule)
-        ]
-
-    @property
-    def is_http(self) -> bool:
-        """Whether it is in `mode http`."""
-        return (mode := last_line(self.lines, "mode")) is not None and mode.first_argument == "http"
-
-    @property
-    def may_refuse(self) -> bool:
-        """Whether the section may refuse requests, by a rule or because it has no servers."""
-        rules = (rule for rule in self.rules if rule.words[0] not in _SWITCHING_RULES)
-        return not self.can_serve or any(map(access.may_refuse, rules))
 
 
 @dataclass(slots=True)
@@ -220,8 +143,6 @@ class ListenerRoutes:
     backends: Mapping[str, ProxySection]
     global_state: GlobalState
     rules: OrderedRules[Target] = field(default_factory=OrderedRules[Target])
-    frontend_rewrites: Sequence[Line] = ()
-    """The frontend's path rewrites, which are converted as if each backend had them."""
     _frontend_positions: set[SourceLine] = field(init=False)
     """The positions of the frontend's lines. A backend has the same position for a line that both
     inherit from one `defaults`.
@@ -232,6 +153,8 @@ class ListenerRoutes:
     """Whether a backend may refuse requests, so that access depends on which one is chosen."""
     _denied_by_backend: dict[str, Condition] = field(init=False)
     """For each backend that the frontend can choose, the requests that it may refuse."""
+    _conditions: RuleConditions = field(init=False)
+    _edits: ListenerEdits = field(init=False)
 
     def __post_init__(self) -> None:
         self._frontend_positions = {line.place for line in self.frontend.lines}
@@ -245,11 +168,23 @@ class ListenerRoutes:
         self.context = replace(
             self.context, must_be_exact=self._backend_may_refuse or not has_default
         )
+        self._conditions = RuleConditions(self.draft, self.listener, self.context, self.frontend)
+        self._edits = ListenerEdits(
+            self.draft,
+            self.context,
+            self.frontend,
+            self.global_state,
+            self.rules,
+            self._conditions,
+            self._frontend_positions,
+            self.fail_closed,
+            self._expressible,
+        )
 
     def _reachable_backends(self) -> list[str]:
         """Return the backends that the frontend can choose; all, if it computes a name."""
         names = {
-            line.first_argument for line in self.frontend.rules if line.words[0] in _SWITCHING_RULES
+            line.first_argument for line in self.frontend.rules if line.words[0] in SWITCHING_RULES
         }
         return sorted(self.backends if "%" in "".join(names) else names & self.backends.keys())
 
@@ -264,7 +199,7 @@ class ListenerRoutes:
         Raises:
             TooManyCasesError: they need too many routes.
         """
-        self.frontend_rewrites = self._postponable_rewrites()
+        self._edits.frontend_rewrites = self._edits.postponable_rewrites()
         backend_names = self._reachable_backends() if self.is_http else ()
         self._denied_by_backend = {
             name: self._requests_denied_by(self.backends[name]) for name in backend_names
@@ -272,16 +207,16 @@ class ListenerRoutes:
 
         # First come the frontend's edits of headers, which the routes below inherit.
         for line in self.frontend.lines:
-            if line.words[0] in _SWITCHING_RULES or line in self.frontend_rewrites:
+            if line.words[0] in SWITCHING_RULES or line in self._edits.frontend_rewrites:
                 # These are converted below, with their backends.
                 self.global_state.used_lines.mark(line)
                 continue
             # Only a `listen` has a pool; its rewrites are converted as those of a backend.
             if not self.frontend.pool and path_rewrite_of(line) is not None:
                 advice = "routes match the path that the client sent: see `strip_prefix`"
-                self._leave_out_rewrite(line, self.frontend, ALWAYS, advice)
+                self._edits.leave_out_rewrite(line, self.frontend, ALWAYS, advice)
             else:
-                self._edit_headers(line, self.listener.options, self.frontend)
+                self._edits.edit_headers(line, self.listener.options, self.frontend)
 
         self._add_direct_responses(self.frontend, ALWAYS)
         for line in self.frontend.lines:
@@ -305,7 +240,7 @@ class ListenerRoutes:
         elif self.frontend.can_serve:  # A `listen` section is its own default backend.
             line = Line(self.listener.place, ("listen", self.frontend.name))
             self._use_backend(line, self.frontend.name, ALWAYS)
-        elif any(_has_path(case) for case, target in self.rules.routes if target.backend_name):
+        elif any(has_path(case) for case, target in self.rules.routes if target.backend_name):
             # Only certain paths have a backend, and `..` must not lead into them.
             self._refuse_dot_segments(self.listener.place)
 
@@ -314,17 +249,19 @@ class ListenerRoutes:
             edits = [
                 (rule, self.frontend)
                 for rule in self.frontend.rules
-                if self._header_edit(rule, self.frontend)
+                if self._edits.header_edit(rule, self.frontend)
             ]
             for name in backend_names or [self.frontend.name]:
-                self._note_reordered_header_edits(edits, self.backends.get(name, self.frontend))
+                self._edits.note_reordered_header_edits(
+                    edits, self.backends.get(name, self.frontend)
+                )
 
     def _note_choices_by_port(self) -> None:
         """Add a note on each `use_backend` whose requests an earlier rule for another port gets."""
         # For each host: the backend of each rule so far, and the ports that the rule names.
         rules_by_host: dict[str, list[tuple[str, set[str]]]] = {}
         for line in self.frontend.rules:
-            if line.words[0] != "use_backend" or not self._condition(line, self.frontend):
+            if line.words[0] != "use_backend" or not self._conditions.of(line, self.frontend):
                 continue
             for host, ports in ports_by_host_in(line, self.frontend.acls).items():
                 earlier = rules_by_host.setdefault(host, [])
@@ -388,7 +325,7 @@ class ListenerRoutes:
                 routes so far.
         """
         # Dropping the criteria that routes cannot test only widens the refusal.
-        cases = any_of((frozenset(filter(_is_routable, case)),) for case in condition)
+        cases = any_of((frozenset(filter(is_routable, case)),) for case in condition)
         if route_index is None:
             route_index = len(self.rules.routes)
             # Leave out the cases whose requests an earlier route already gets.
@@ -414,131 +351,7 @@ class ListenerRoutes:
             self.draft.notes.add(target.place, target.title, advice)
         return Row(target.place, to_route_options(case, action), comments.get(target.place, ""))
 
-    # Conditions ------------------------------------------------------------------------------
-
-    def _condition(
-        self, line: Line, section: ProxySection, context: ConditionContext | None = None
-    ) -> Condition:
-        """Return the converted `if` or `unless` condition of a line in `section`.
-
-        `context` replaces the listener's context for this one line.
-        """
-        if_index = next((n for n, word in enumerate(line.words) if word in ("if", "unless")), None)
-        words = () if if_index is None else line.words[if_index:]
-        context = context or self.context
-        has_proxy_header = "proxy_protocol" in self.listener.options
-        # `tcp-request connection` rules run before the PROXY header is read, so their `src` is the
-        # proxy in front, and not the client that routes see.
-        sees_front_proxy = has_proxy_header and line.first_argument == "connection"
-        if sees_front_proxy or any(map(_sets_address, self._edits_before(line, section))):
-            context = replace(context, src_is_client=False)
-        if has_proxy_header and context.match_effect != NEUTRAL:
-            # The PROXY header replaces `dst_port` too, so access must not depend on our own port.
-            # The tests that this expression matches are treated as unknown.
-            context = replace(
-                context, edited_tests_regex=f"^dst_port|{context.edited_tests_regex}".rstrip("|")
-            )
-        elif has_proxy_header and any(
-            test[:1] == ("dst_port",) for test in tests_in([line], section.acls)
-        ):
-            self.draft.notes.add_for_line(line, _PROXY_PORT_ADVICE)
-        return condition_of(words, section.acls, context)
-
-    def _edits_before(self, line: Line, section: ProxySection) -> dict[Line, ProxySection]:
-        """Return the edits that a request has passed when it reaches `line`, and their sections."""
-        # A request that reaches a backend has passed all edits of the frontend.
-        edits = (
-            {}
-            if section is self.frontend
-            else dict.fromkeys(self.frontend.request_edits, self.frontend)
-        )
-        phase = access.rule_phase_of(line)
-        for edit in section.request_edits:
-            is_later = edit.place.file == line.place.file and edit.place >= line.place
-            # The edit runs first if it is in an earlier phase, or in the same one and not below
-            # `line`.
-            if (access.rule_phase_of(edit), is_later) < (phase, True):
-                edits[edit] = section
-        return edits
-
-    def _effect_of_edits(self, line: Line, section: ProxySection) -> tuple[str, Condition]:
-        """Find out which tests in the condition of `line` see a request that was edited before.
-
-        Returns:
-            A regular expression that matches those tests, which is empty if there are none; and the
-            condition for the requests that the edits may have changed.
-        """
-        tests = "\n".join(map(" ".join, tests_in([line], section.acls)))
-        unrelated_regexes = list[str]()
-        relevant_regexes = list[str]()
-        edited_requests = NEVER
-        for edit, owner in self._edits_before(line, section).items():
-            if not (regex := access.tests_affected_by(edit)):
-                continue
-            if re.search(f"(?im){regex}", tests):
-                # The edit's own condition may see earlier edits. Like that of a `deny`, it may be
-                # converted to match too much, but not too little.
-                context = replace(
-                    self.context,
-                    must_be_exact=True,
-                    match_effect=DENIES,
-                    edited_tests_regex="|".join(unrelated_regexes),
-                )
-                parts = [self._condition(edit, owner, context), access.paths_changed_by(edit)]
-                edited_requests = any_of([edited_requests, all_of(parts)])
-                relevant_regexes.append(regex)
-            else:
-                unrelated_regexes.append(regex)
-        return "|".join(relevant_regexes), edited_requests
-
-    def _may_match(self, line: Line, section: ProxySection, context: ConditionContext) -> Condition:
-        """Return the requests that may match `line`, taking earlier edits into account.
-
-        If the rule `ALLOWS`, return the requests that may fail to match it instead.
-        """
-        edited_tests, edited_requests = self._effect_of_edits(line, section)
-        if_unedited = self._condition(line, section, context)
-        if not edited_tests:
-            return negated(if_unedited) if context.match_effect == ALLOWS else if_unedited
-
-        # For an edited request, the results of the affected tests are unknown.
-        if_edited = self._condition(
-            line, section, replace(context, edited_tests_regex=edited_tests)
-        )
-        if context.match_effect == ALLOWS:
-            if_unedited = negated(if_unedited)
-            if_edited = negated(if_edited)
-        return any_of([if_unedited, all_of([edited_requests, if_edited])])
-
-    def _note_test_after_edit(self, line: Line, section: ProxySection) -> None:
-        """Add a note if the condition of an edit tests what an earlier rule has changed."""
-        tests = [test for case in self._condition(line, section) for test in case]
-        if not tests or not all(map(_is_routable, tests)):
-            return  # Nothing is tested, or the line is left out with another note.
-        edited_tests, edited_requests = self._effect_of_edits(line, section)
-        if edited_requests:
-            # Clients may now trigger the edit by a header that HAProxy has set or removed.
-            is_forgeable = "hdr" in edited_tests and any(
-                test.is_positive and test.option.startswith(("header", "cookie")) for test in tests
-            )
-            self.draft.notes.add_for_line(line, _AFTER_EDIT_ADVICE, exposes=is_forgeable)
-
-    def _note_copy_after_edit(
-        self, line: Line, section: ProxySection, text: str, *, copies_url: bool = False
-    ) -> None:
-        """Add a note if a redirect or a header, `text`, copies what an earlier rule has changed."""
-        samples = ["path", "url"] if copies_url else []
-        if HOST in text:
-            samples.append("hdr(host)")
-        # A made-up rule in the same place tests these samples.
-        tests = (word for sample in samples for word in ("{", sample, "}"))
-        probe = Line(line.place, (*line.words[:2], "if", *tests))
-        edited_requests = self._effect_of_edits(probe, section)[1]
-        if all_of([edited_requests, self._condition(line, section)]):
-            self.draft.notes.add_for_line(line, _COPY_AFTER_EDIT_ADVICE)
-
-    def _tests_path(self, line: Line, section: ProxySection) -> bool:
-        return any(map(_has_path, self._condition(line, section)))
+    # Cases that routes cannot express ---------------------------------------------------------
 
     def _add_routes(
         self,
@@ -559,7 +372,7 @@ class ListenerRoutes:
     def _note_if_inexpressible(self, case: Case, target: Target) -> bool:
         """Return whether routes cannot express a case; if so, add a note."""
         unknown = [
-            criterion for criterion in sorted_criteria(case) if criterion.option in _UNROUTABLE
+            criterion for criterion in sorted_criteria(case) if criterion.option in UNROUTABLE
         ]
         if not unknown:
             return False
@@ -570,7 +383,7 @@ class ListenerRoutes:
 
     def _leave_out(self, target: Target, advice: str, case: Case) -> None:
         """Add a note on a case of a rule that is left out; fail closed if it kept clients out."""
-        unknown = [criterion for criterion in case if criterion.option in _UNROUTABLE]
+        unknown = [criterion for criterion in case if criterion.option in UNROUTABLE]
         # The name of an `unknown` criterion begins with its kind: `load`, `address`, or `who` for a
         # test of the client's identity.
         if any(
@@ -635,7 +448,7 @@ class ListenerRoutes:
         switches_mode = any(access.action_of(rule) == "switch-mode" for rule in section.rules)
         parses_http = self.is_http or section.is_http or switches_mode
         serves = section.can_serve or any(
-            rule.words[0] in _SWITCHING_RULES for rule in section.rules
+            rule.words[0] in SWITCHING_RULES for rule in section.rules
         )
         # This is the (path, target) of the statistics page, or None.
         stats = stats_page_of(section.lines, self.draft.notes, used_lines, serves=serves)
@@ -650,7 +463,7 @@ class ListenerRoutes:
                 phase and section is not self.frontend and line.place in self._frontend_positions
             )
             allow_rules = allow_rules_by_phase.setdefault(phase, [])
-            if is_ignored or is_repeated or line.words[0] in _SWITCHING_RULES:
+            if is_ignored or is_repeated or line.words[0] in SWITCHING_RULES:
                 # The line needs no route here, and is only marked as converted.
                 pass
             elif access.action_of(line) in ("allow", "accept"):
@@ -677,9 +490,9 @@ class ListenerRoutes:
             # A made-up rule finds the requests that a rewrite may lead to the stats page.
             probe = Line(stats_target.place, ("redirect", "if", "{", "path", stats_path, "}"))
             if stats_target.restricts_access and (
-                edited := self._effect_of_edits(probe, section)[1]
+                edited := self._conditions.effect_of_edits(probe, section)[1]
             ):
-                self.fail_closed(stats_target, _AFTER_EDIT_ADVICE, all_of([precondition, edited]))
+                self.fail_closed(stats_target, AFTER_EDIT_ADVICE, all_of([precondition, edited]))
 
             # HAProxy's page took every path that begins with `stats uri`, so none of them reached a
             # backend. The route for the page matches fewer, so refuse the others.
@@ -722,12 +535,12 @@ class ListenerRoutes:
             options = redirect_options(line, self.draft.notes)
             location = options.get("redirect", "")
             keeps_url = re.fullmatch(r"\w+://[^/]+", location) is not None
-            self._note_copy_after_edit(line, section, location, copies_url=keeps_url)
+            self._conditions.note_copy_after_edit(line, section, location, copies_url=keeps_url)
             advice = _REDIRECT_ADVICE
             target = replace(
                 target, options=options, redirects_to_https=is_https_redirect(line, context)
             )
-            cases = self._match_unless_allowed(line, section, allow_rules, self.context)
+            cases = self._conditions.match_unless_allowed(line, section, allow_rules, self.context)
             if not any(access.looks_like_access_control(title, case) for case in cases):
                 context = replace(context, match_effect=NEUTRAL)  # This is only a moved page.
         elif direct_response_status(line) is not None:
@@ -742,9 +555,12 @@ class ListenerRoutes:
             context = replace(context, edited_tests_regex="^(?!src |status )")
 
         for case in all_of(
-            [precondition, self._match_unless_allowed(line, section, allow_rules, context)]
+            [
+                precondition,
+                self._conditions.match_unless_allowed(line, section, allow_rules, context),
+            ]
         ):
-            is_lost = not options or any(test.option in _UNROUTABLE for test in case)
+            is_lost = not options or any(test.option in UNROUTABLE for test in case)
             # A response for certain paths also kept their requests from the backend.
             if is_lost and access.hides_path(line, tests_in([line], section.acls), case):
                 # The value of an `unknown` criterion is a more specific advice.
@@ -752,7 +568,7 @@ class ListenerRoutes:
                 self.fail_closed(target, next(hints, advice), (case,))
             elif options and self.is_http:
                 if (
-                    _has_path(case)
+                    has_path(case)
                     and access.looks_like_access_control(title, case)
                     and "status_page" not in options
                 ):
@@ -792,7 +608,10 @@ class ListenerRoutes:
             match_effect=DENIES,
         )
         for case in all_of(
-            [precondition, self._match_unless_allowed(line, section, allow_rules, context)]
+            [
+                precondition,
+                self._conditions.match_unless_allowed(line, section, allow_rules, context),
+            ]
         ):
             login_tests = [criterion for criterion in case if criterion.option == "login"]
             rate_tests = [criterion for criterion in case if criterion.option == "over"]
@@ -800,7 +619,7 @@ class ListenerRoutes:
             scope: Condition = (case.difference(login_tests, rate_tests),)
             has_one_rate = len(rate_tests) == 1 and rate_tests[0].is_positive
             rate = rates[rate_tests[0].value] if has_one_rate else None
-            if _has_path(case):
+            if has_path(case):
                 self.draft.defaults["access rules test the raw path"] = _NORMALISED_ADVICE
 
             if login_tests and not rate_tests:
@@ -815,7 +634,7 @@ class ListenerRoutes:
                 # The limit applies only to the requests that the `track-sc` line counts.
                 # This stand-in supplies only the ACLs for the condition of that line.
                 tracking_section = ProxySection("", (), rate.acls)
-                scope = all_of([scope, self._condition(rate.tracking_line, tracking_section)])
+                scope = all_of([scope, self._conditions.of(rate.tracking_line, tracking_section)])
                 edit = append_edit("limits", RuleLimit(line.place, target.title, rate.options))
             elif (
                 scope == ALWAYS
@@ -829,23 +648,11 @@ class ListenerRoutes:
                 continue
 
             for scope_case in scope:
-                if all(criterion.option not in _UNROUTABLE for criterion in scope_case):
+                if all(criterion.option not in UNROUTABLE for criterion in scope_case):
                     # The targets of later rules get the edit, for the requests of this case.
                     self.rules.modify((scope_case,), edit)
                 else:
                     self._note_if_inexpressible(scope_case.union(rate_tests), target)
-
-    def _match_unless_allowed(
-        self,
-        line: Line,
-        section: ProxySection,
-        allow_rules: Sequence[Line],
-        context: ConditionContext,
-    ) -> Condition:
-        """Return the requests that may match `line`, and that no earlier `allow` exempts."""
-        allow_context = replace(context, must_be_exact=True, match_effect=ALLOWS)
-        not_allowed = (self._may_match(rule, section, allow_context) for rule in allow_rules)
-        return all_of([self._may_match(line, section, context), *not_allowed])
 
     # Backends --------------------------------------------------------------------------------
 
@@ -859,7 +666,7 @@ class ListenerRoutes:
         refusal: Options = {} if backend and backend.can_serve else {"refuse": 503}
         target = Target("" if refusal else name, refusal, title=line.text, place=line.place)
         context = replace(self.context, match_effect=DENIES if target.refuses else NEUTRAL)
-        condition = all_of([precondition, self._condition(line, self.frontend, context)])
+        condition = all_of([precondition, self._conditions.of(line, self.frontend, context)])
         if backend is None:
             self.fail_closed(target, _NO_BACKEND_ADVICE, condition)
             return
@@ -867,16 +674,18 @@ class ListenerRoutes:
         # `condition` selects the requests that get the pool. `may_arrive` are those that may have
         # reached the backend in HAProxy, to which its denials have to apply.
         may_arrive = condition
-        edited_tests, edited_requests = self._effect_of_edits(line, self.frontend)
+        edited_tests, edited_requests = self._conditions.effect_of_edits(line, self.frontend)
         if edited_tests:
-            may_arrive = all_of([precondition, self._may_match(line, self.frontend, context)])
+            may_arrive = all_of(
+                [precondition, self._conditions.may_match(line, self.frontend, context)]
+            )
             # Clients could choose the backend by a header that HAProxy has set or removed.
             if self._backend_may_refuse or any(
                 access.looks_like_access_control("", case) for case in condition
             ):
-                self.fail_closed(target, _AFTER_EDIT_ADVICE, all_of([condition, edited_requests]))
+                self.fail_closed(target, AFTER_EDIT_ADVICE, all_of([condition, edited_requests]))
             elif "path" not in edited_tests:  # A path rewrite gets a note of its own.
-                self.draft.notes.add_for_line(line, _AFTER_EDIT_ADVICE)
+                self.draft.notes.add_for_line(line, AFTER_EDIT_ADVICE)
 
         # If routes only approximate a test, widen it for this backend's denials, and narrow it for
         # its pool, so that no request escapes the denials of a later backend.
@@ -885,15 +694,15 @@ class ListenerRoutes:
             if "_sni" not in "".join(tests) and self._denied_by_backend.get(name):
                 deny_context = replace(context, match_effect=DENIES)
                 may_arrive = all_of(
-                    [precondition, self._may_match(line, self.frontend, deny_context)]
+                    [precondition, self._conditions.may_match(line, self.frontend, deny_context)]
                 )
             condition = self._narrow_for_later_denials(line, target, precondition, condition)
 
         if backend is not self.frontend:  # The rules of a `listen` section have been added already.
             self._add_direct_responses(backend, may_arrive)
             if self.is_http and self.frontend.pool and not refusal:
-                self._leave_out_listen_rewrites(name, condition)
-        path_edits = [*self._path_edits(backend, condition)] if self.is_http else []
+                self._edits.leave_out_listen_rewrites(name, condition)
+        path_edits = [*self._edits.path_edits(backend, condition)] if self.is_http else []
         self._add_routes(target, may_arrive if refusal else condition, path_edits)
 
     def _requests_denied_by(self, section: ProxySection) -> Condition:
@@ -903,8 +712,8 @@ class ListenerRoutes:
         return tuple(
             case
             for line in rules
-            if line.words[0] not in _SWITCHING_RULES and access.may_refuse(line)
-            for case in self._condition(line, section)
+            if line.words[0] not in SWITCHING_RULES and access.may_refuse(line)
+            for case in self._conditions.of(line, section)
             # Overload rules, single pages and plain redirects are not access control.
             if not any(criterion.is_positive and criterion.name[:4] == "load" for criterion in case)
             and not access.only_serves_page(line, case)
@@ -920,14 +729,12 @@ class ListenerRoutes:
         denied there. If so, return a strict condition instead; if routes cannot express one, fail
         closed for those requests.
         """
-        switching_rules = [
-            rule for rule in self.frontend.rules if rule.words[0] in _SWITCHING_RULES
-        ]
+        switching_rules = [rule for rule in self.frontend.rules if rule.words[0] in SWITCHING_RULES]
         # `default_backend` applies last, wherever it is written.
         switching_rules.sort(key=lambda rule: rule.words[0] == "default_backend")
-        routable = tuple(case for case in approximate if all(map(_is_routable, case)))
+        routable = tuple(case for case in approximate if all(map(is_routable, case)))
         denied_later = any_of(
-            all_of([routable, self._condition(later, self.frontend), denied])
+            all_of([routable, self._conditions.of(later, self.frontend), denied])
             for later in takewhile(lambda rule: rule.place != line.place, reversed(switching_rules))
             # A computed name may be that of any backend.
             for name in (self.backends if "%" in later.first_argument else [later.first_argument])
@@ -939,10 +746,12 @@ class ListenerRoutes:
         strict = all_of(
             [
                 precondition,
-                self._condition(line, self.frontend, replace(self.context, match_effect=ALLOWS)),
+                self._conditions.of(
+                    line, self.frontend, replace(self.context, match_effect=ALLOWS)
+                ),
             ]
         )
-        if all(_is_routable(criterion) for case in strict for criterion in case):
+        if all(is_routable(criterion) for case in strict for criterion in case):
             return strict
         self.fail_closed(target, _APPROXIMATED_ADVICE, denied_later)
         return approximate
@@ -965,7 +774,7 @@ class ListenerRoutes:
             lookup = None
             advice = f"{error}; put the file there, and import again"
 
-        precondition = self._condition(line, self.frontend)
+        precondition = self._conditions.of(line, self.frontend)
         target = Target("", {"refuse": 503}, title=line.text, place=line.place)
         default_line = last_line(self.frontend.lines, "default_backend")
         if lookup is None:
@@ -1014,7 +823,7 @@ class ListenerRoutes:
         lines = [line for line in backend.lines if line.place not in self._frontend_positions]
         backend_options: Options = {}
         for line in lines:
-            self._edit_headers(line, backend_options, backend)
+            self._edits.edit_headers(line, backend_options, backend)
         header_fields.merge(options, backend_options.get("headers", {}))
         for edit in target.fields:
             header_fields.edit(options, *edit)
@@ -1033,284 +842,6 @@ class ListenerRoutes:
         self.global_state.used_lines.mark(*matching)
         return bool(matching) and matching[-1].words == option
 
-    # Paths -----------------------------------------------------------------------------------
-
-    def _postponable_rewrites(self) -> Sequence[Line]:
-        """Return the frontend's path rewrites, if they can be postponed until a backend is chosen.
-
-        They cannot if another line tests the path or redirects, because that line could see the
-        rewritten path. The result is empty then, and also for a `listen`, whose rewrites are
-        converted as those of a backend.
-        """
-        rewrites = [line for line in self.frontend.lines if path_rewrite_of(line) is not None]
-        other_lines = [line for line in self.frontend.lines if line not in rewrites]
-        is_path_read = any(
-            self._tests_path(line, self.frontend)
-            or ("redirect" in line.words[:2] and self._condition(line, self.frontend))
-            for line in other_lines
-        )
-        return () if is_path_read or self.frontend.pool else rewrites
-
-    def _leave_out_rewrite(
-        self, line: Line, section: ProxySection, precondition: Condition, advice: str
-    ) -> None:
-        """Add a note on a rewrite that is left out.
-
-        Where it depends on who the client is, fail closed: it may have led those clients to an
-        error page.
-        """
-        self.global_state.used_lines.mark(line, at=section.lines)
-        for case in self._condition(line, section):
-            if access.looks_like_access_control("", case):
-                self.fail_closed(
-                    Target(title=line.text, place=line.place),
-                    advice,
-                    all_of([precondition, (case,)]),
-                )
-            else:
-                self.draft.notes.add_for_line(line, advice)
-
-    def _leave_out_listen_rewrites(self, backend_name: str, precondition: Condition) -> None:
-        """Leave out the rewrites of a `listen` for the requests that it passes to a backend."""
-        advice = f"is left out for backend {backend_name}: see `rewrite` of its routes"
-        for line in self.frontend.lines:
-            if path_rewrite_of(line) is not None and all_of(
-                [precondition, self._condition(line, self.frontend)]
-            ):
-                self._leave_out_rewrite(line, self.frontend, precondition, advice)
-
-    def _path_edits(
-        self, backend: ProxySection, precondition: Condition
-    ) -> Iterator[tuple[Case, TargetEdit]]:
-        """Yield (case, edit of the target) for each path rewrite on the way to `backend`.
-
-        These are the frontend's postponed rewrites, followed by the backend's own.
-        """
-        backend_rewrites = [
-            (line, backend) for line in backend.lines if path_rewrite_of(line) is not None
-        ]
-        follows_rewrite = False
-        for line, section in (
-            *((line, self.frontend) for line in self.frontend_rewrites),
-            *backend_rewrites,
-        ):
-            target = Target(backend.name, title=line.text, place=line.place)
-            self.global_state.used_lines.mark(line, at=section.lines)
-            conversions = _rewrite_options(line)
-            if conversions and follows_rewrite:
-                self.draft.notes.add_for_line(
-                    line, "does not apply to paths that an earlier line changed"
-                )
-            elif conversions:
-                self._note_test_after_edit(line, section)
-            if any(re.search(r"\{\d\}", options.get("rewrite", "")) for _, options in conversions):
-                self.draft.notes.add_for_line(line, MERGED_SLASHES_ADVICE)
-            follows_rewrite = True
-            for rewritten_paths, options in conversions:
-                if options.get("strip_prefix") != "":  # An empty prefix would change nothing.
-                    condition = all_of([rewritten_paths, self._condition(line, section)])
-                    cases = self._expressible(condition, target)
-                    arriving = precondition, self._condition(line, section)
-                    if _may_match_mid_path(line, options, *arriving):
-                        self.draft.notes.add_for_line(line, _UNANCHORED_ADVICE)
-                    yield from ((case, append_edit("path", options)) for case in cases)
-            if not conversions:
-                self._leave_out_rewrite(line, section, precondition, _NO_REWRITE_ADVICE)
-
-    # Header fields ---------------------------------------------------------------------------
-
-    def _header_edit(
-        self, line: Line, section: ProxySection
-    ) -> tuple[str, str, str] | tuple[()] | None:
-        """Return `header_edit_of` a line, given the headers that earlier rules have set.
-
-        Setting X-Forwarded-Proto to the listener's scheme, for example, usually needs no edit. It
-        does if an earlier rule has set another value.
-        """
-        edit = header_edit_of(line, self.context)
-        if edit != ():
-            return edit
-        earlier = (header_edit_of(rule, self.context) for rule in self._edits_before(line, section))
-        # A value with an expression is left out, so it changes nothing.
-        names = {each[1].lower() for each in earlier if each and each[2] and "%" not in each[2]}
-        return header_edit_of(line, self.context, names)
-
-    def _note_reordered_header_edits(
-        self, frontend_rules: Sequence[tuple[Line, ProxySection]], backend: ProxySection
-    ) -> None:
-        """Add a note on each edit of a header that overrode another in HAProxy, but loses here.
-
-        In HAProxy the last edit wins. meshlb first removes headers, and then sets those of the
-        listener, those of a backend, and those that have a condition. Last, it adds headers.
-        """
-        backend_rules = [
-            (rule, backend) for rule in backend.rules if rule.place not in self._frontend_positions
-        ]
-        # A response passes the backend's rules first.
-        for keyword, rules in (
-            ("http-request", [*frontend_rules, *backend_rules]),
-            ("http-response", [*backend_rules, *frontend_rules]),
-        ):
-            # For each header, the edits so far: (precedence in meshlb, value, condition).
-            edits_by_name: dict[str, list[tuple[int, str, Condition]]] = {}
-            for rule, section in rules:
-                edit = self._header_edit(rule, section) if rule.words[0] == keyword else None
-                if not edit:
-                    continue
-                action, name, value = edit
-                condition = self._condition(rule, section)
-                if action.startswith("remove"):
-                    precedence = 0
-                elif action.startswith("add") and not header_fields.replaces_values(action, name):
-                    precedence = 4
-                elif condition != ALWAYS:
-                    precedence = 3
-                else:
-                    precedence = 1 if section is self.frontend else 2
-                earlier_edits = edits_by_name.setdefault(name.lower(), [])
-                # These are the precedences of the other values that the same message may get.
-                rivals = [
-                    other
-                    for other, other_value, where in earlier_edits
-                    if other_value not in ("", value) and all_of([where, condition])
-                ]
-                if header_fields.replaces_values(action, name) and {*rivals} - {precedence}:
-                    self.draft.notes.add_for_line(rule, _ADDED_VALUE_ADVICE)
-                elif any(other > precedence for other in rivals):
-                    self.draft.notes.add_for_line(rule, _OVERRIDDEN_EDIT_ADVICE)
-                earlier_edits.append((precedence, value, condition))
-
-    def _edit_headers(self, line: Line, options: Options, section: ProxySection) -> None:
-        """Convert a line that sets or removes a header field; do nothing for any other line.
-
-        The edit goes into the `headers` of `options`, which belong to the listener or to a route.
-        If a line of the frontend has a condition, the routes that match it get the edit instead.
-        """
-        edit = self._header_edit(line, section)
-        if edit is None:
-            return
-        # A rule is marked for this section alone, any other line for all sections that inherit it.
-        self.global_state.used_lines.mark(
-            line, at=section.lines if access.rule_phase_of(line) else None
-        )
-        if not edit or not (condition := self._condition(line, section)):
-            return  # meshlb needs no such edit, or the condition never holds.
-        self._note_test_after_edit(line, section)
-
-        action, name, value = edit
-        if HOST in value:
-            self._note_copy_after_edit(line, section, value)
-        # `header_edit_of` leaves in the expressions, such as `%[…]`, for which meshlb has no
-        # placeholder.
-        is_plain_text = re.search(r"%[\[{\w]", value) is None
-        # `statuses` is empty unless the condition tests only the status of the response.
-        statuses = statuses_in(condition) if is_plain_text else ""
-        if statuses and header_fields.edit_on_status(options, statuses, action, name, value):
-            return
-
-        unknown = [
-            criterion
-            for case in condition
-            for criterion in sorted_criteria(case)
-            if criterion.option in _UNROUTABLE
-        ]
-        if condition == ALWAYS:
-            if is_plain_text and header_fields.edit(options, action, name, value):
-                return
-            advice = header_fields.UNSUPPORTED_VALUE_ADVICE
-            if action in ("add_request", "set_request"):
-                # HAProxy overwrote the client's value, so applications may trust this header.
-                advice = header_fields.handle_unsupported_value(options, name, value)
-            elif not value:
-                advice = header_fields.removal_advice(action, name)
-        elif (
-            is_plain_text
-            and section is self.frontend
-            and line.words[0] == "http-request"
-            and not unknown
-            and len(condition) <= HEADER_EDIT_CASES_MAX
-            and header_fields.edit({}, action, name, value)  # A dry run: is the edit valid?
-        ):
-            self.rules.modify(condition, append_edit("fields", edit))
-            return
-        else:
-            hints = [criterion.value for criterion in unknown if criterion.option == "unknown"]
-            verb = "remove" if action.startswith("remove") else "set"
-            advice = [*hints, f"{verb} the header in `headers` of the routes that need it"][0]
-            self.draft.notes.add_for_line(
-                line, advice, exposes=self._leaves_client_value(action, name, section)
-            )
-            return
-        self.draft.notes.add_for_line(
-            line, advice, exposes=advice == header_fields.FORGEABLE_HEADERS_ADVICE
-        )
-
-    def _leaves_client_value(self, action: str, name: str, section: ProxySection) -> bool:
-        """Return whether, without this edit, applications may trust a value that a client sent."""
-        name = name.lower()
-        # For this test, a header is one that applications trust if `add-header` would replace it.
-        is_trusted = header_fields.replaces_values("add_request", name)
-        overwrites = ("set_request", "remove_request")
-        if action not in overwrites or not is_trusted or "forwarded" in name.split("-")[:2]:
-            return False
-        return not any(
-            (edit := header_edit_of(rule, self.context))
-            and edit[0] in overwrites
-            and edit[1].lower() == name
-            and self._condition(rule, owner) == ALWAYS
-            for owner in (self.frontend, section)
-            for rule in owner.rules
-        )
-
-
-def _rewrite_options(line: Line) -> list[tuple[Condition, Options]]:
-    """Return the route options that rewrite paths as `line` does; empty if routes cannot.
-
-    Each item is a pair: the condition for the paths that are rewritten, and the options.
-    """
-    if unset_variables_in_action(line):
-        return []
-    pattern, replacement = path_rewrite_of(line) or ("", "")
-    if stripped := prefixes_to_strip(pattern, replacement):
-        # HAProxy did not put the prefix back into redirects, as `map_locations` would.
-        return [
-            (paths, {"strip_prefix": prefix, "map_locations": False}) for paths, prefix in stripped
-        ]
-
-    # Actions other than `replace-path` match the query too. That makes no difference if the pattern
-    # only tests a prefix.
-    depends_only_on_path = line.words[1:2] == ("replace-path",) or prefixes_of(pattern)
-    expression = path_expression(pattern, ignores_case=line.words[0] == "reqirep")
-    # The replacement may contain only plain text without `$` and `?`, and the groups `\1` to `\9`.
-    if (
-        expression is None
-        or not depends_only_on_path
-        or re.search(r"[$?]|%[\[{a-z]|\\(?![1-9])", replacement)
-    ):
-        return []
-    options = expression.rewrite_to(re.sub(r"\\([1-9])", r"$\1", replacement))
-    return [] if options is None else [(expression.condition, options)]
-
-
-def _may_match_mid_path(line: Line, options: Options, *conditions: Condition) -> bool:
-    """Return whether `options` differ from a rewrite where it matches in the middle of a path.
-
-    `strip_prefix` applies only at the start, and `rewrite` drops the text that `regsub` kept before
-    its match. Neither matters if the `conditions` admit only paths that begin with the pattern.
-    """
-    pattern, _ = path_rewrite_of(line) or ("", "")
-    is_exact = "rewrite" in options and "regsub(" not in line.text
-    if is_exact or pattern.startswith("^") or not line.words[0].startswith("http-"):
-        return False
-    starts = tuple(prefix.path.rstrip("/") for prefix in prefixes_of(pattern))
-    return not all(
-        any(
-            test.option == "path" and test.is_positive and test.value.startswith(starts)
-            for test in case
-        )
-        for case in all_of(conditions)
-    )
-
 
 def _comment_of(line: Line, acls: Acls) -> str:
     """Return the comment above a line, or above the first ACL that it names."""
@@ -1318,35 +849,14 @@ def _comment_of(line: Line, acls: Acls) -> str:
     return next((source.comment for source in (line, *acl_lines) if source.comment), "")
 
 
-def _sets_address(line: Line) -> bool:
-    """Return whether later rules may see another client address than routes do."""
-    action = access.action_of(line)
-    # Without a condition, `expect-proxy` has four words, and becomes the listener's
-    # `proxy_protocol`, so routes see the same address.
-    return action in ("set-src", "expect-netscaler-cip") or (
-        action == "expect-proxy" and len(line.words) > 4
-    )
-
-
 def _is_routing_rule(target: Target) -> bool:
     """Return whether a rule chooses a backend or responds, rather than restricts or edits.
 
     The note on such a rule, if it is left out, gets the label `ROUTE LOST`.
     """
-    if target.title.startswith(_SWITCHING_RULES):
+    if target.title.startswith(SWITCHING_RULES):
         return True
     is_direct_response = not target.backend_name and target.title.startswith(
         ("http-request", "redirect")
     )
     return is_direct_response and not (target.restricts_access or target.redirects_to_https)
-
-
-def _has_path(case: Case) -> bool:
-    return any(criterion.option in ("path", "path_regex") for criterion in case)
-
-
-def _is_routable(criterion: Criterion) -> bool:
-    """Return whether a route can test this criterion."""
-    if criterion.option == "path":
-        return is_valid_option("listener.*.routes.*.path", criterion.value)
-    return criterion.option not in _UNROUTABLE

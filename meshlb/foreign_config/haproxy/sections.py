@@ -34,7 +34,7 @@ from meshlb.foreign_config.haproxy.keywords import (
     advice_on_global,
 )
 from meshlb.foreign_config.haproxy.pools import add_pool
-from meshlb.foreign_config.haproxy.routes import ProxySection
+from meshlb.foreign_config.haproxy.rule_conditions import ProxySection
 from meshlb.foreign_config.haproxy.samples import AssignedValues, values_assigned_by
 from meshlb.foreign_config.haproxy.syntax import (
     UNREADABLE_RULE,

@@ -15,7 +15,7 @@ from itertools import groupby
 from operator import attrgetter
 from typing import Final
 
-from meshlb.core.access.networks import ALL_NETWORKS
+from meshlb.core.networks import ALL_NETWORKS
 from meshlb.foreign_config.draft import ListenerDraft, Options, is_valid_option
 from meshlb.foreign_config.nginx.conditions import (
     CLIENT_ADDRESS_VARIABLES,

@@ -13,7 +13,7 @@ from operator import and_, or_
 from typing import Final
 
 from meshlb.core.access.destinations import ANY, AllowedDestination, read_ports
-from meshlb.core.access.networks import Networks
+from meshlb.core.networks import Networks
 from meshlb.core.protocols.http.forwarded import as_ip
 from meshlb.foreign_config.draft import is_valid_option
 from meshlb.foreign_config.source import UnreadableError

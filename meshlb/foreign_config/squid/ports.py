@@ -2,7 +2,7 @@
 
 from typing import Final
 
-from meshlb.core.access.networks import ALL_NETWORKS
+from meshlb.core.networks import ALL_NETWORKS
 from meshlb.foreign_config.addresses import listener_addresses
 from meshlb.foreign_config.draft import Draft, ListenerDraft, LostRule
 from meshlb.foreign_config.notes import NO_COUNTERPART

@@ -13,7 +13,7 @@ from typing import Final
 from meshlb.config.schema import RouteSettings
 from meshlb.config.schema.route import REQUESTS_MAX
 from meshlb.config.values.kinds import show_size
-from meshlb.core.access.networks import Networks, network_text
+from meshlb.core.networks import Networks, network_text
 from meshlb.kubernetes.translation.annotations import Annotations
 from meshlb.kubernetes.translation.config_map import ControllerConfig
 from meshlb.kubernetes.translation.cors import cors_options

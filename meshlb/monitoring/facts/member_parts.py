@@ -39,7 +39,7 @@ class MemberParts:
     def has_disk_fault(self) -> bool:
         """Return whether votes cannot be saved, a store is damaged, or the disk hangs."""
         return bool(
-            (self.voting and self.voting.shared.degraded) or self.directory.unusable_stores
+            (self.voting and self.voting.shared.rounds.degraded) or self.directory.unusable_stores
         ) or any(
             # `fitness` knows which members are degraded; a diagnosis names the failed check and the
             # members.

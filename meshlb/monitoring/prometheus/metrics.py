@@ -627,7 +627,7 @@ def _redis_value_metrics(values: ReplicatedValues | None) -> dict[str, MetricVal
             (("write",), values.counters.writes.sum_up()),
         ],
         "meshlb_values_refused": values.counters.refused,
-        "meshlb_values_written": values.degraded is None,
+        "meshlb_values_written": values.rounds.degraded is None,
     }
 
 

@@ -24,8 +24,8 @@ from meshlb.bounded import ENTRY_BYTES, HostMemo
 from meshlb.cache_budget import GRANT_BYTES, budget
 from meshlb.core.affinity.decision import Decision
 from meshlb.core.affinity.keys.session_key import KeyRule
-from meshlb.core.affinity.pins.table import counter_index_of
 from meshlb.core.affinity.split import Split
+from meshlb.core.pins.change_counters import counter_index_of
 from meshlb.core.protocols.http.request import RequestHead, without_secure_prefix
 from meshlb.native import c_struct
 from meshlb.net.memory_order import ordered

@@ -19,7 +19,7 @@ from meshlb.core.access.forward_access import (
     AllowedAddresses,
     allowed_addresses_of,
 )
-from meshlb.core.access.networks import Networks
+from meshlb.core.networks import Networks
 from meshlb.core.expressions import expression_of
 from meshlb.core.protocols.http.forwarded import Ip, parse_address
 from meshlb.core.protocols.http.request import RequestHead

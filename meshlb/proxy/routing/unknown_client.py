@@ -14,7 +14,7 @@ from functools import partial
 from typing import Final, Protocol
 
 from meshlb.bounded import BriefCache
-from meshlb.core.access.networks import sample_addresses
+from meshlb.core.networks import sample_addresses
 from meshlb.core.protocols.tls.client_identity import TlsClient
 from meshlb.proxy.routing.conditions import RouteConditions
 from meshlb.proxy.routing.route import Route

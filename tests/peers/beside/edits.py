@@ -9,7 +9,7 @@ import re
 from collections.abc import Sequence
 from pathlib import Path
 
-from meshlb.foreign_config.haproxy.routes import MERGED_SLASHES_ADVICE
+from meshlb.foreign_config.haproxy.edits import MERGED_SLASHES_ADVICE
 from meshlb.foreign_config.source import SourceKind
 from meshlb.migration.convert import Conversion
 from tests.peers.beside.access.comparison import SILENT, AccessDialect, Comparison, Finding

@@ -19,7 +19,7 @@ from typing import Any, Protocol
 from meshlb.config import Settings, parse
 from meshlb.config.schema import PoolSettings
 from meshlb.core.protocols.http.request import RequestParser
-from meshlb.foreign_config.haproxy.routes import MERGED_SLASHES_ADVICE
+from meshlb.foreign_config.haproxy.edits import MERGED_SLASHES_ADVICE
 from meshlb.foreign_config.notes import Notes
 from meshlb.foreign_config.source import SourceKind, UnreadableError
 from meshlb.migration.convert import convert_text

@@ -13,7 +13,7 @@ from meshlb.config.schema import HealthSettings
 from meshlb.core.protocols import mysql
 from meshlb.model import Address
 from meshlb.net.sockets import connecting
-from meshlb.upstream.health.prober import probe
+from meshlb.upstream.health.probe import probe
 from tests.peers.harness.child import PATIENCE_S, REPOSITORY, wait_until
 from tests.runtime.proxy.rig import scripted
 from tests.unit.foreign_config.haproxy.samples import health

@@ -22,6 +22,7 @@ from meshlb.cluster.pins.replicated_pins import ReplicatedPins
 from meshlb.cluster.pins.stick_table import MemberTable
 from meshlb.cluster.transport.links import RefusalLog
 from meshlb.cluster.values.replicated_values import ReplicatedValues, ValueSizeLimits
+from meshlb.cluster.values.rounds import ValueRounds
 from meshlb.core.consensus.agreement import Agreement
 from meshlb.core.fitness.checks import Check, Reading
 from meshlb.core.membership.events import Effect as SwimEffect
@@ -229,21 +230,23 @@ class Process:
         disk = self.disk.votes
         disk.revert()
         values = ReplicatedValues(
-            Agreement(self.name, disk, disk, Random(self._rng.getrandbits(64)), mode="strict"),
-            Commits(disk, on_commit=lambda: self.crash_point("vote")),  # type: ignore[arg-type]  # alike
-            room=ValueSizeLimits(0, 0),
-            streams=self._value_streams,
-            loop=self.loop,
-            thread=SimpleNamespace(is_ending=False),  # type: ignore[arg-type]  # nothing is flushed
-            on_behind=ignore,
-            on_ahead=ignore,
-            wall_ms=lambda: int(1_000 * self.table_now()),
+            ValueRounds(
+                Agreement(self.name, disk, disk, Random(self._rng.getrandbits(64)), mode="strict"),
+                Commits(disk, on_commit=lambda: self.crash_point("vote")),  # type: ignore[arg-type]  # alike
+                streams=self._value_streams,
+                loop=self.loop,
+                thread=SimpleNamespace(is_ending=False),  # type: ignore[arg-type]  # nothing is flushed
+                on_behind=ignore,
+                on_ahead=ignore,
+                wall_ms=lambda: int(1_000 * self.table_now()),
+            ),
+            ValueSizeLimits(0, 0),
         )
-        values.on_voters.subscribe(self.dispatcher.on_voters_changed)
+        values.rounds.on_voters.subscribe(self.dispatcher.on_voters_changed)
         self.dispatcher.consensus.bind(values.consensus)
-        self.dispatcher.value_peers.begin(values.receive)
+        self.dispatcher.value_peers.begin(values.rounds.receive)
         self.dispatcher.on_voters_changed(values.consensus.voters)
-        values.begin()
+        values.rounds.begin()
 
     def begin(self, links: SimLinks) -> None:
         """Take part from now on."""

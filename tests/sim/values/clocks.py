@@ -57,13 +57,13 @@ class ClockedHost(Host):
         stored = self.values.consensus.stored_time or StoredTime()
         clock = ClusterClock(self.name, stored, self.world.now, self.wall_ms())
         self.clock, self.values.clock_ms = clock, lambda: clock.date_ms(self.world.now)
-        self.values.on_cluster_changed.subscribe(self._review)
+        self.values.rounds.on_cluster_changed.subscribe(self._review)
         self._tick()
 
     def _store(self) -> None:
         assert self.values is not None
         clock = self.clock
-        self.values.use_time(clock.frame, clock.to_save(self.world.now), clock.take_steps())
+        self.values.rounds.use_time(clock.frame, clock.to_save(self.world.now), clock.take_steps())
 
     def _tick(self) -> None:
         self._store()

@@ -95,7 +95,7 @@ class Cluster:
         """An operator tells a member that another one will not come back."""
         values = self.hosts[index].values
         assert values is not None
-        values.give_up_voter(NodeName(name))
+        values.rounds.give_up_voter(NodeName(name))
 
     def rename(self, index: int, name: str) -> None:
         """Start a machine that is down under another name."""

@@ -2,8 +2,8 @@
 
 import copy
 
+from meshlb.core.consensus.attempt import AGREED
 from meshlb.core.consensus.events import PeerLost
-from meshlb.core.consensus.proposer import AGREED
 from meshlb.core.consensus.state import NO_QUORUM, NO_RECORD
 from tests.sim.values.world import Host
 

@@ -345,7 +345,7 @@ def test_next_to_a_voter_without_the_rule_a_member_goes_on_as_a_minority(gone, o
         stop(cluster, gone)
         assert cluster.put(other, b"key", b"new") is True
     refusals = []
-    cluster.hosts[other].values.on_turning_away.subscribe(refusals.append)
+    cluster.hosts[other].values.rounds.on_turning_away.subscribe(refusals.append)
     cluster.boot(gone)
     cluster.run(3.0)
     assert refusals == []

@@ -65,7 +65,7 @@ def test_deleted_values_stay_deleted_however_often_a_snapshot_is_restored(
         assert cluster.hosts[0].disk.aside.keys() == {b"ended", b"kept"}
         values = cluster.hosts[0].values
         assert values is not None
-        assert values.memory_restored.is_set() == has_memory
+        assert values.rounds.memory_restored.is_set() == has_memory
     assert cluster.restored == ["n0", "n0"]
 
 
@@ -291,8 +291,8 @@ def test_a_full_disk_is_not_taken_for_a_restore_and_collects_no_reports_of_progr
         for _ in range(10):
             cluster.put(1, b"new", b"1")
             cluster.run(0.5)
-        assert host.values.degraded
-        assert not host.values._events, "no state of a peer waits for the disk"
+        assert host.values.rounds.degraded
+        assert not host.values.rounds._events, "no state of a peer waits for the disk"
     cluster.kill(0)
     start_all(cluster)
     assert not cluster.restored

@@ -11,6 +11,8 @@ from functools import partial
 from typing import Any
 from unittest.mock import patch
 
+from meshlb.cluster.values import rounds
+from meshlb.core.consensus import without_votes
 from meshlb.cluster.values import replicated_values as values_module
 from meshlb.cluster.values.replicated_values import ReplicatedValues, ValueSizeLimits
 from meshlb.core.consensus import (
@@ -73,8 +75,9 @@ QUICK = {
     leases: {"LEASE_S": 0.25, "RENEW_AFTER_S": 0.1},
     proposer: {"CHANGE_TIMEOUT_S": 1.0, "RESEND_S": 0.25},
     restores: {"COUNT_EVERY_S": 0.2, "WAIT_FOR_VOTERS_S": 0.2},
-    values_module: {
-        "CHANGE_TIMEOUT_S": 1.0,
+    without_votes: {"RESEND_S": 0.25},
+    values_module: {"CHANGE_TIMEOUT_S": 1.0},
+    rounds: {
         "WALL_CLOCK_EVERY_S": 0.2,
         "LAG_CHECK_EVERY_S": 0.05,
         "SUSPENDED_AFTER_S": 0.3,
@@ -178,8 +181,10 @@ class Host:
             wall_ms=world.wall_ms,
         )
         values.host = self
-        values.on_voters.subscribe(lambda voters: world.after(world.delay_s, world.update_members))
-        values.begin()
+        values.rounds.on_voters.subscribe(
+            lambda voters: world.after(world.delay_s, world.update_members)
+        )
+        values.rounds.begin()
         if world.deletions_bytes_max is not None:
             self.machine.set_tombstone_quota(world.deletions_bytes_max)
 
@@ -204,7 +209,7 @@ class Host:
     def take(self, event: Event) -> None:
         """Let the process hear an event, if it runs."""
         if self.values is not None:
-            self.values.receive(event)
+            self.values.rounds.receive(event)
 
     def ask(self, token: int, key: bytes, change: Change[Any]) -> None:
         """Do what a client asks for; a read is answered at once where the value is leased."""
@@ -444,7 +449,7 @@ class Hosts(World):
                 self.after(self.rng.uniform(0.0, 0.05), end)
 
         if host.values is not None:
-            host._act(machine, partial(host.values.begin_leaving, after_s=0.05))
+            host._act(machine, partial(host.values.rounds.begin_leaving, after_s=0.05))
         self.after(0.01, leave_once_handed_over)
 
     def begin(self, hosts: list[Host]) -> None:

@@ -26,7 +26,7 @@ from ipaddress import IPv4Address, IPv6Address, ip_address
 from typing import Final, NamedTuple
 
 from meshlb.bounded import BriefCache
-from meshlb.core.access.networks import Networks
+from meshlb.core.networks import Networks
 from meshlb.core.protocols.http.fields import (
     CLIENT_ADDRESS_FIELDS,
     TOKEN_CHAR,

@@ -21,7 +21,7 @@ from hashlib import sha1
 from pathlib import Path
 from typing import Any, Protocol
 
-from meshlb.foreign_config.haproxy.routes import MERGED_SLASHES_ADVICE
+from meshlb.foreign_config.haproxy.edits import MERGED_SLASHES_ADVICE
 from meshlb.foreign_config.source import SourceKind, UnreadableError
 from meshlb.migration.convert import Conversion, convert_text
 from tests.peers.beside.access.samples import (

@@ -19,7 +19,7 @@ import trio
 from meshlb.config.schema import HealthSettings
 from meshlb.model import Address
 from meshlb.net.sockets.connecting import begin_connecting
-from meshlb.upstream.health.prober import probe
+from meshlb.upstream.health.probe import probe
 from tests.runtime.proxy.messages import get, post
 from tests.runtime.proxy.rig import Rig, eventually, running, scripted
 from tests.runtime.proxy.sticky import BY_COOKIE

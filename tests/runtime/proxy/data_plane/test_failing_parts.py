@@ -12,7 +12,7 @@ from meshlb.proxy.listeners import acceptor
 from meshlb.proxy.listeners.listener import StreamListener
 from meshlb.proxy.listeners.protocol_choice import ProtocolChoice
 from meshlb.upstream.backend_watch import BackendWatch
-from meshlb.upstream.health import prober
+from meshlb.upstream.health import probe
 from meshlb.upstream.pool import Pool
 from tests.runtime.proxy.messages import get
 from tests.runtime.proxy.rig import Rig, eventually, scripted
@@ -75,7 +75,7 @@ async def test_a_socket_that_has_stopped_listening_listens_again(tmp_path):
 
 @pytest.mark.plants_bug
 async def test_a_bug_in_health_checks_neither_blocks_the_start_nor_ends_them(tmp_path, fail):
-    left = fail(prober, "probe", *(KeyError() for _ in range(100)))
+    left = fail(probe, "probe", *(KeyError() for _ in range(100)))
     async with scripted(tmp_path) as rig:
         await assert_serves(rig)
         left.clear()

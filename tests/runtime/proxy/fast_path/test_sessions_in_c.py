@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 import trio
 
-from meshlb.core.affinity.pins.table import CHANGE_COUNTERS, counter_index_of
+from meshlb.core.pins.change_counters import CHANGE_COUNTERS, counter_index_of
 from meshlb.native import is_compiled
 from tests.fakes.soap import CLIENT_ID, GROUP_ID, element, envelope
 from tests.runtime.proxy.fast_path.traffic import (

@@ -8,7 +8,7 @@ import trio
 import trio.testing
 from structlog.testing import capture_logs
 
-from meshlb.upstream.health.prober import probe
+from meshlb.upstream.health.probe import probe
 from tests.descriptors import descriptors_left
 from tests.runtime.proxy.messages import get, head, ok
 from tests.runtime.proxy.rig import PATIENCE_S, Rig, eventually, running, scripted

@@ -10,7 +10,7 @@ import trio
 from meshlb.config.schema import HealthSettings
 from meshlb.model import Address, UnixAddress
 from meshlb.net.sockets.connecting import ACK_HELD_S_MAX
-from meshlb.upstream.health.prober import probe
+from meshlb.upstream.health.probe import probe
 from tests.runtime.proxy.patience import PATIENCE_S
 
 DEFAULT = HealthSettings.model_validate({"timeout": "1m"})

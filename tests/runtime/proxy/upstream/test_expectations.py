@@ -15,7 +15,8 @@ from meshlb.model import Address, UnixAddress
 from meshlb.upstream.backend import set_addresses
 from meshlb.upstream.health.expectations import EXAMINED_BYTES_MAX, standby_settings
 from meshlb.upstream.health.panic import kept_by_panic, panic_reason
-from meshlb.upstream.health.prober import Prober, probe
+from meshlb.upstream.health.probe import probe
+from meshlb.upstream.health.prober import Prober
 from tests.runtime.proxy.rig import eventually
 from tests.tasks import running_tasks
 from tests.unit.upstream.discovery.resolvers import pool_of

@@ -7,7 +7,7 @@ from hyperframe.frame import SettingsFrame
 from meshlb.config.schema import HealthSettings
 from meshlb.core.protocols.http.fields import RESPONSE_HEAD_BYTES_MAX
 from meshlb.upstream.health.http2_probe import GRPC_HEALTH_PATH
-from meshlb.upstream.health.prober import probe
+from meshlb.upstream.health.probe import probe
 from tests.runtime.proxy.http2_end import Fields, Http2End, before_http2
 
 PAGE = HealthSettings.model_validate({"path": "/healthz", "timeout": "1m"})

@@ -18,7 +18,8 @@ from meshlb.net.dns.host_names import ResolvedAddress
 from meshlb.upstream.backend import NOT_PROBED, set_addresses
 from meshlb.upstream.connections.http1 import INTERIM_RESPONSES_MAX
 from meshlb.upstream.health.outage import RESTART_S_MAX
-from meshlb.upstream.health.prober import PROBE_START_S_MAX, STARTING_PROBES_MAX, Prober, probe
+from meshlb.upstream.health.probe import PROBE_START_S_MAX, probe
+from meshlb.upstream.health.prober import STARTING_PROBES_MAX, Prober
 from tests.fakes.certificates import Authority
 from tests.runtime.proxy.messages import get, head, ok, ok_chunked
 from tests.runtime.proxy.rig import Rig, eventually, scripted

@@ -15,6 +15,7 @@ from meshlb.cluster.values.replicated_values import (
     ReplicatedValues,
     ValueSizeLimits,
 )
+from meshlb.cluster.values.rounds import ValueRounds
 from meshlb.core.clock.expiries import TimeFrame
 from meshlb.core.consensus.agreement import Agreement
 from meshlb.core.consensus.events import MembersChanged, PeerConnected, PeerMessages
@@ -44,20 +45,22 @@ class Member:
         local.state.store, local.state.voters, local.state.number = voter.store, VOTERS, 1
         local.save()
         self.values = ReplicatedValues(
-            Agreement(voter.name, store, store, random.Random(1)),
-            store,
-            room=ValueSizeLimits(1 << 30, 1 << 20),
-            streams=self,  # type: ignore[arg-type]  # it has all that values use
-            loop=loop,
-            thread=thread,
-            on_behind=ignore,
-            on_ahead=ignore,
-            wall_ms=lambda: NOW_MS,
+            ValueRounds(
+                Agreement(voter.name, store, store, random.Random(1)),
+                store,
+                streams=self,  # type: ignore[arg-type]  # it has all that values use
+                loop=loop,
+                thread=thread,
+                on_behind=ignore,
+                on_ahead=ignore,
+                wall_ms=lambda: NOW_MS,
+            ),
+            ValueSizeLimits(1 << 30, 1 << 20),
         )
 
     def send(self, peer: NodeName, message: Any) -> None:
         if peer == self.peer.name:
-            self.peer.values.receive(PeerMessages(self.name, (message,)))
+            self.peer.values.rounds.receive(PeerMessages(self.name, (message,)))
 
     def flush(self) -> None:
         pass
@@ -83,11 +86,13 @@ async def two_of_three(folder: Path) -> AsyncIterator[tuple[Member, Member]]:
         stores = [stack.enter_context(closing(LmdbValues(folder / it, KEYRING))) for it in "ab"]
         a, b = (Member(*it, loop, JobThread(reactor)) for it in zip(VOTERS, stores, strict=False))
         a.peer, b.peer = b, a
-        async with running_tasks(reactor.run, loop.run, a.values.run, b.values.run):
+        async with running_tasks(reactor.run, loop.run, a.values.rounds.run, b.values.rounds.run):
             for each in (a, b):
                 live = frozenset((a.name, b.name))
-                each.values.receive(MembersChanged(live, 3, may_found=False, has_majority=True))
-                each.values.receive(PeerConnected(each.peer.name))
+                each.values.rounds.receive(
+                    MembersChanged(live, 3, may_found=False, has_majority=True)
+                )
+                each.values.rounds.receive(PeerConnected(each.peer.name))
             while True:
                 await trio.sleep(0.01)
                 if all(it.values.consensus.has_all_keys and it.values.is_final for it in (a, b)):
@@ -105,7 +110,7 @@ async def test_ranges_have_the_changes_that_this_voter_has_missed(
     async with two_of_three(tmp_path) as (asked, other):
         asked.accept(2, dict.fromkeys(keys[::2], Value(b"outdated")))
         other.accept(4, changes)
-        asked.values.frame = TimeFrame(is_guess=is_guess)
+        asked.values.rounds.frame = TimeFrame(is_guess=is_guess)
         found = [each for values in await asked.ranges() for each in values]
     assert found == [(key, None if is_guess else value) for key, value in changes.items() if value]
 
@@ -113,7 +118,7 @@ async def test_ranges_have_the_changes_that_this_voter_has_missed(
 async def test_a_range_has_few_large_values_and_their_expiries_as_dates(tmp_path: Path) -> None:
     large = bytes(600_000)
     async with two_of_three(tmp_path) as (asked, other):
-        asked.values.frame = TimeFrame(offset_ms=500)
+        asked.values.rounds.frame = TimeFrame(offset_ms=500)
         other.accept(2, dict.fromkeys((b"a", b"b", b"c"), Value(large, 10**9 + 500)))
         other.accept(2, {b"expired": Value(b"", NOW_MS + 499)})
         value = Value(large, 10**9)

@@ -15,14 +15,17 @@ import trio.testing
 
 from meshlb.cluster.member_loop import RealTimeLoop
 from meshlb.cluster.transport.links import LinkStreams
-from meshlb.cluster.values import replicated_values as values_module
+from meshlb.cluster.values import rounds as values_module
 from meshlb.cluster.values.replicated_values import (
-    BATCH_COMMANDS_MIN,
     CHANGES_WAITING_MAX,
-    EVENTS_PER_ROUND_MAX,
-    UNWRITTEN_BYTES_MAX,
     ReplicatedValues,
     ValueSizeLimits,
+)
+from meshlb.cluster.values.rounds import (
+    BATCH_COMMANDS_MIN,
+    EVENTS_PER_ROUND_MAX,
+    UNWRITTEN_BYTES_MAX,
+    ValueRounds,
 )
 from meshlb.core.consensus.agreement import Agreement
 from meshlb.core.consensus.events import ListedKeys, RangeRequested
@@ -76,23 +79,25 @@ async def with_values(
     reactor = Reactor()
     loop = RealTimeLoop(reactor)
     values = ReplicatedValues(
-        Agreement(NodeName("lb-1"), store, store, random.Random(1)),
-        store,
-        room=room,
-        streams=LinkStreams(),
-        loop=loop,
-        thread=JobThread(reactor),
-        on_behind=ignore,
-        on_ahead=ignore,
-        wall_ms=lambda: 1_000,
+        ValueRounds(
+            Agreement(NodeName("lb-1"), store, store, random.Random(1)),
+            store,
+            streams=LinkStreams(),
+            loop=loop,
+            thread=JobThread(reactor),
+            on_behind=ignore,
+            on_ahead=ignore,
+            wall_ms=lambda: 1_000,
+        ),
+        room,
     )
-    async with running_tasks(reactor.run, loop.run, values.run):
+    async with running_tasks(reactor.run, loop.run, values.rounds.run):
         try:
             yield values, store
         except BaseException:
             store.goes_on.set()  # A failed test must not wait for the disk for ever.
             raise
-    values.stop()
+    values.rounds.stop()
     reactor.close()
     store.close()
 
@@ -202,7 +207,7 @@ async def test_commands_fail_while_the_disk_is_full_and_work_again_afterwards(
             await values.change(b"alice", read)
         assert values.counters.refused == {"MISCONF": 2}
         store.fault = None
-        while values.degraded is not None:  # noqa: ASYNC110 - as a client tries again
+        while values.rounds.degraded is not None:  # noqa: ASYNC110 - as a client tries again
             await trio.sleep(0.01)
         assert await values.change(b"alice", read) == b"basket"
 
@@ -295,7 +300,7 @@ async def test_a_disk_that_is_far_behind_refuses_clients_until_it_has_caught_up(
         assert "may still take effect" in str(told[0])
         assert await values.change(b"alice", read) is None
         store.goes_on.set()
-        while values.degraded is not None:  # noqa: ASYNC110 - as a client tries again
+        while values.rounds.degraded is not None:  # noqa: ASYNC110 - as a client tries again
             await trio.sleep(0.001)
         assert await values.change(b"0", read) == b"x"
 
@@ -320,15 +325,17 @@ async def test_listing_keys_is_refused_until_the_node_has_them_all(tmp_path: Pat
     machine = Agreement(NodeName("lb-1"), store, store, random.Random(1))
     reactor = Reactor()
     values = ReplicatedValues(
-        machine,
-        store,
-        room=ROOM,
-        streams=LinkStreams(),
-        loop=RealTimeLoop(reactor),
-        thread=JobThread(reactor),
-        on_behind=ignore,
-        on_ahead=ignore,
-        wall_ms=lambda: 1_000,
+        ValueRounds(
+            machine,
+            store,
+            streams=LinkStreams(),
+            loop=RealTimeLoop(reactor),
+            thread=JobThread(reactor),
+            on_behind=ignore,
+            on_ahead=ignore,
+            wall_ms=lambda: 1_000,
+        ),
+        ROOM,
     )
     with pytest.raises(ValuesError, match="does not have all keys yet") as found:
         values.keys(None, 10)
@@ -373,7 +380,7 @@ async def test_a_node_that_lists_the_keys_of_its_peers_ignores_its_outdated_writ
         def answer_as_with_a_full_disk(event: object) -> None:
             """List the key as the peers do, which have given it a value meanwhile."""
             if isinstance(event, RangeRequested) and event.limit:
-                values._pending_listings[event.token](ListedKeys(None, {b"k": 0}))
+                values.rounds.pending_listings[event.token](ListedKeys(None, {b"k": 0}))
 
         monkeypatch.setattr(values, "receive", answer_as_with_a_full_disk)
         await commits.sync_keys(None, 10)
@@ -400,10 +407,10 @@ async def test_a_burst_of_changes_takes_several_rounds_and_loses_none(tmp_path: 
 
         for number in range(3 * EVENTS_PER_ROUND_MAX):
             values.change_soon(b"%d" % number, note, lambda _: None)
-        values.decide(values.clock(), 0.0)
+        values.rounds.decide(values.clock(), 0.0)
         assert 0 < len(seen) <= EVENTS_PER_ROUND_MAX
         for _ in range(3):
-            values.decide(values.clock(), 0.0)
+            values.rounds.decide(values.clock(), 0.0)
         assert len(seen) == 3 * EVENTS_PER_ROUND_MAX
 
 
@@ -411,4 +418,4 @@ async def test_changes_are_refused_while_too_many_bytes_wait_for_the_disk(tmp_pa
     async with with_values(tmp_path) as (values, store):
         store.uncommitted_bytes = UNWRITTEN_BYTES_MAX + 1
         values.end_round(0.0)
-        assert values.degraded == "the disk is too slow"
+        assert values.rounds.degraded == "the disk is too slow"

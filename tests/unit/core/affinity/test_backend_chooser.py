@@ -10,7 +10,7 @@ from meshlb.core.affinity.cookies.cookie_writer import COOKIE_FRESH_S
 from meshlb.core.affinity.decision import Decision
 from meshlb.core.affinity.keys.session_key import CookieOptions, KeyRule
 from meshlb.core.affinity.learning.issued_session_ids import ID_SOURCES
-from meshlb.core.affinity.pins.table import change_count_of
+from meshlb.core.pins.change_counters import change_count_of
 from meshlb.core.pins.digest import Buckets
 from meshlb.core.pins.pin import endpoint_key
 from meshlb.core.upstream.balancing import policy_named

@@ -5,6 +5,7 @@ from itertools import groupby
 from typing import Any
 
 from meshlb.core.consensus.acceptor import Acceptor
+from meshlb.core.consensus.attempt import WallClockEstimate
 from meshlb.core.consensus.ballots import COUNT_BITS, ZERO, BallotGenerator, next_ballot
 from meshlb.core.consensus.events import (
     ChangeDone,
@@ -16,9 +17,10 @@ from meshlb.core.consensus.events import (
 )
 from meshlb.core.consensus.guesses import ClockGuesses
 from meshlb.core.consensus.leases import ReadLeases
-from meshlb.core.consensus.proposer import AbstentionMode, Proposer, WallClockEstimate
+from meshlb.core.consensus.proposer import Proposer
 from meshlb.core.consensus.state import NO_RECORD, LocalMember, Quorum
 from meshlb.core.consensus.value import Ballot, Change, Record, Value
+from meshlb.core.consensus.without_votes import AbstentionMode
 from meshlb.wire.values import (
     Agreed,
     DelegateAnswer,

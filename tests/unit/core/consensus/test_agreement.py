@@ -7,6 +7,7 @@ from meshlb.core.clock.expiries import ClockStep, StepCause, StoredTime, TimeFra
 from meshlb.core.clock.ticks import TICK_S
 from meshlb.core.consensus.acceptor import NEXT_LIST_KEY
 from meshlb.core.consensus.agreement import IDLE_AFTER_S, Agreement
+from meshlb.core.consensus.attempt import RESEND_S
 from meshlb.core.consensus.ballots import COUNT_BITS, LISTS_MAX, ZERO, next_ballot
 from meshlb.core.consensus.copying import APPLY_DELAY_S
 from meshlb.core.consensus.delegate import SIZE_VALID_S
@@ -34,12 +35,7 @@ from meshlb.core.consensus.events import (
 from meshlb.core.consensus.leases import LEASE_S, RENEW_AFTER_S
 from meshlb.core.consensus.list_planner import CHECK_EVERY_S, OUTDATED_AFTER_S
 from meshlb.core.consensus.majority_watch import ABANDON_CLUSTER_AFTER_S
-from meshlb.core.consensus.proposer import (
-    BACKOFF_S,
-    CHANGE_TIMEOUT_S,
-    RESEND_S,
-    STRAGGLER_TIMEOUT_S,
-)
+from meshlb.core.consensus.proposer import BACKOFF_S, CHANGE_TIMEOUT_S, STRAGGLER_TIMEOUT_S
 from meshlb.core.consensus.restores import WAIT_FOR_VOTERS_S
 from meshlb.core.consensus.state import LocalMember, VoteState
 from meshlb.core.consensus.upkeep import FORGET_AFTER_S, RUN_EVERY_S

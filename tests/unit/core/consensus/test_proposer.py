@@ -7,6 +7,7 @@ import pytest
 
 from meshlb.core.clock.expiries import TimeFrame
 from meshlb.core.consensus.acceptor import FOUNDING_KEY, NEXT_LIST_KEY
+from meshlb.core.consensus.attempt import RESEND_S, STAMP_RANDOM_BITS
 from meshlb.core.consensus.ballots import COUNT_BITS, ZERO, next_ballot
 from meshlb.core.consensus.events import (
     ChangeDone,
@@ -31,8 +32,6 @@ from meshlb.core.consensus.proposer import (
     BACKOFF_S_MAX,
     CHANGE_TIMEOUT_S,
     LOOK_TIMEOUT_S,
-    RESEND_S,
-    STAMP_RANDOM_BITS,
     STRAGGLER_TIMEOUT_S,
     WAITING_PER_KEY_MAX,
 )
@@ -1025,7 +1024,7 @@ def test_a_delegate_without_a_majority_is_the_last_resort(is_strict: bool, answe
     node.abstain("bcd")
     node.ask(look)
     assert node.delegated("b", DelegateResult.REFUSED) == ["DelegateAsk to c"]
-    assert node.proposer.last_delegate_answer is None
+    assert node.proposer.without_votes.last_delegate_answer is None
     assert node.delegated("c", is_alone=True) == ["DelegateAsk to d"]
     assert node.delegated("d", value=ONE, is_alone=True) == [answer]
 
@@ -1039,10 +1038,10 @@ def test_the_version_that_a_delegate_names_can_be_changed() -> None:
 
 def test_the_last_answer_of_a_delegate_is_kept_only_during_the_abstention() -> None:
     node = replacing()
-    assert node.proposer.last_delegate_answer.value == ONE
+    assert node.proposer.without_votes.last_delegate_answer.value == ONE
     node.member.abstains = ""
     node.become()
-    assert (node.delegated("b"), node.proposer.last_delegate_answer) == ([ONE], None)
+    assert (node.delegated("b"), node.proposer.without_votes.last_delegate_answer) == ([ONE], None)
 
 
 @pytest.mark.parametrize(

@@ -2,8 +2,9 @@
 
 import pytest
 
+from meshlb.core.consensus.attempt import RESEND_S
 from meshlb.core.consensus.events import PeerMessages
-from meshlb.core.consensus.proposer import CHANGE_TIMEOUT_S, RESEND_S
+from meshlb.core.consensus.proposer import CHANGE_TIMEOUT_S
 from meshlb.core.consensus.send_window import (
     MEDIUM_VALUE_BYTES_MAX,
     TURN_WAIT_S_MAX,

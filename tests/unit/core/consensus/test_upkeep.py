@@ -7,6 +7,7 @@ from meshlb.core.clock.expiries import TimeFrame
 from meshlb.core.clock.ticks import TICK_S
 from meshlb.core.consensus import due_keys
 from meshlb.core.consensus.acceptor import Acceptor
+from meshlb.core.consensus.attempt import WallClockEstimate
 from meshlb.core.consensus.ballots import COUNT_BITS, ZERO
 from meshlb.core.consensus.changes import EXPIRED_KEPT_MS
 from meshlb.core.consensus.events import (
@@ -18,7 +19,7 @@ from meshlb.core.consensus.events import (
     StraysOffered,
 )
 from meshlb.core.consensus.guesses import UNDO_NOTE_PREFIX, ClockGuesses
-from meshlb.core.consensus.proposer import CHANGE_TIMEOUT_S, CompletedChange, WallClockEstimate
+from meshlb.core.consensus.proposer import CHANGE_TIMEOUT_S, CompletedChange
 from meshlb.core.consensus.state import LocalMember, Quorum, StrayState
 from meshlb.core.consensus.upkeep import (
     CHECK_EVERY_S,

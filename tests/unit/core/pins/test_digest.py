@@ -2,7 +2,7 @@ from dataclasses import replace
 
 import pytest
 
-from meshlb.core.affinity.pins.table import change_count_of, counter_index_of
+from meshlb.core.pins.change_counters import change_count_of, counter_index_of
 from meshlb.core.pins.digest import (
     Buckets,
     bucket_of,

@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 
-from meshlb.foreign_config.haproxy.routes import HEADER_EDIT_CASES_MAX
+from meshlb.foreign_config.haproxy.edits import HEADER_EDIT_CASES_MAX
 from tests.unit.migration.importing import (
     HAPROXY,
     ends,

@@ -1,4 +1,4 @@
-from meshlb.core.protocols.http.cookie_jar import CookieJar
+from meshlb.testbed.cookie_jar import CookieJar
 
 NOW = 1_800_000_000
 

@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from meshlb.config.schema import RouteSettings
-from meshlb.core.access.networks import Networks, network_text
+from meshlb.core.networks import Networks, network_text
 
 _NEAR = ("0.0.0.0", "10.0.0.0", "255.255.255.240", "::", "::a00:0", "2001:db8::", "2001:db8:1::")
 addresses = st.builds(lambda at, n: ip_address(at) + n, st.sampled_from(_NEAR), st.integers(0, 15))
