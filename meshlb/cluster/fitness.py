@@ -61,7 +61,6 @@ from meshlb.wire.messages import (
     Ping,
     TopicName,
 )
-from meshlb.wire.versions import Feature
 
 _log = structlog.get_logger("meshlb.cluster")
 
@@ -545,19 +544,16 @@ class ReportExchange:
     def __init__(self, me: Member, transport: Transport) -> None:
         self._transport = transport
         self._sent_at = -math.inf
-        self._reporting_peers: dict[NodeName, Member] = {}
-        """The other members whose release sends and understands reports."""
+        self._peers: dict[NodeName, Member] = {}
         self._wire_reports: dict[NodeName, WireReport] = {}
         """The peers' reports as they have arrived, for comparing and relaying them."""
         self.own = WireReport(me.name, me.boot_id, 0, *NO_REPORT)
         self.reports = {me.name: NO_REPORT}
 
     def keep_only(self, members: tuple[Member, ...]) -> None:
-        """Drop the reports of members that are forgotten, or now run a release without reports."""
-        self._reporting_peers = {
-            m.name: m for m in members[1:] if Feature.FITNESS in m.versions.features
-        }
-        for name in self._wire_reports.keys() - self._reporting_peers.keys():
+        """Drop the reports of members that are forgotten."""
+        self._peers = {m.name: m for m in members[1:]}
+        for name in self._wire_reports.keys() - self._peers.keys():
             del self._wire_reports[name], self.reports[name]
 
     def store_if_newer(self, wire_report: WireReport) -> bool:
@@ -565,7 +561,7 @@ class ReportExchange:
 
         Return False if it is not newer than the stored one, or not from the peer's current process.
         """
-        author = self._reporting_peers.get(wire_report.author)
+        author = self._peers.get(wire_report.author)
         known = self._wire_reports.get(wire_report.author)
         if author is None or author.boot_id != wire_report.boot_id:
             return False
@@ -594,13 +590,13 @@ class ReportExchange:
         self.reports[me] = report
         self._sent_at = now
         messages = _as_broadcast(self.own)
-        for name in self._reporting_peers:
+        for name in self._peers:
             if name in live:
                 self._transport.stream(name, messages)
 
     def send_own_to(self, member: Member) -> None:
         """Send this node's report to a member that may not have it."""
-        if member.name in self._reporting_peers:
+        if member.name in self._peers:
             self._transport.stream(member.name, _as_broadcast(self.own))
 
     def send_around_bad_paths(
@@ -612,7 +608,7 @@ class ReportExchange:
         """
         me = self.own.author
         short_report = _as_broadcast(self.own.shortened(UDP_REPORT_BYTES_MAX))
-        peers = [name for name in self._reporting_peers if name in live]
+        peers = [name for name in self._peers if name in live]
         # If it tests paths and has given up duties, this node sends a new report to all by UDP.
         sends_to_all = (
             bool(under_test and self.own.given_up) and now < self._sent_at + MINOR_UPDATE_INTERVAL_S
@@ -622,7 +618,7 @@ class ReportExchange:
             # The path is also in doubt if the peer's report has a reading about this node.
             is_under_test = name in under_test or any(reading.member == me for reading in readings)
             if sends_to_all or is_under_test or not self._transport.is_linked(name):
-                self._transport.datagram(self._reporting_peers[name].address, short_report)
+                self._transport.datagram(self._peers[name].address, short_report)
 
             unreachable = {
                 reading.member for reading in readings if reading.check is Check.LINE_CUT

@@ -226,7 +226,7 @@ class Phases:
         """
         node = self._node
         parts = node.parts
-        await handoff.take_connections(node.serving, node.redis, parts.directory, parts.supervision)
+        await handoff.take_connections(node.serving, parts.directory, parts.supervision)
         log.info("upgrade: this process has taken over", version=__version__)
         node.stage.takeover_complete.set()
         self._allow_journals()

@@ -282,7 +282,7 @@ async def _run_nodes(
 
     Returns:
         The new process if this one has to stand in for it towards the supervisor, else None;
-        and whether this process may keep the connections that could not move.
+        and whether it was upgraded, and so keeps the connections that could not move.
     """
     if settings.node.on_unusable_store is None:
         parts.nursery.start_soon(
@@ -323,7 +323,7 @@ async def _run_nodes(
             next_process = await parts.supervision.finish_handover(
                 successor.program, signal_channel
             )
-            return next_process, successor.supports_lingering
+            return next_process, True
         # The upgrade has failed, so join the cluster again with a new `Node`.
         parts.supervision.abort_handover()
 

@@ -413,10 +413,10 @@ class Pool:
         names_before = old_pool.chooser.hasher.room_names if old_pool else None
         self.chooser.hasher.room_names = RoomNames(rules, names_before)
 
-    def merge_room_names(self, *, merges: bool) -> None:
-        """Set whether a room name gets the same key under all shared rules; see `room_names`."""
+    def merge_room_names(self) -> None:
+        """Give a room name the same key under all shared rules; see `room_names`."""
         names = self.chooser.hasher.room_names
-        rules = [names.applied_to(rule, merges=merges) for rule in self.rules]
+        rules = [names.applied_to(rule) for rule in self.rules]
         if rules != self.rules:
             self.rules = rules
             self.chooser.use_rules(rules, has_non_http_clients=self.has_l4_listener)

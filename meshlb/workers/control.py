@@ -136,11 +136,9 @@ async def run_command(
             await address_draining.drain_addresses(plane, hosts, timeout_s=timeout_s)
         case CutAddresses(hosts, delivery_s):
             await address_draining.cut_addresses(plane, hosts, delivery_timeout_s=delivery_s)
-        case SendConnections(_, timeout_s, will_linger):
+        case SendConnections(_, timeout_s):
             try:
-                await handover.send_connections(
-                    plane, channels, timeout_s=timeout_s, lingers=will_linger
-                )
+                await handover.send_connections(plane, channels, timeout_s=timeout_s)
             except HandOverError as error:
                 return str(error)
         case _:

@@ -261,8 +261,6 @@ class SendConnections(NamedTuple):
     lines: int
     """The number of attached sockets, each of which is connected to one of these processes."""
     timeout_s: float
-    lingers: bool = False
-    """Whether `Linger` follows, so that connections which cannot move are left alone."""
 
 
 class Resume(NamedTuple):

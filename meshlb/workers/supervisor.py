@@ -543,21 +543,18 @@ class Supervisor:
         self.send(messages.Resume(str(self._store.environment.directory), self._clock_ahead_s()))
         self._may_start.set()
 
-    async def send_connections(
-        self, sockets: Sequence[socket], *, timeout_s: float, lingers: bool = False
-    ) -> list[str]:
+    async def send_connections(self, sockets: Sequence[socket], *, timeout_s: float) -> list[str]:
         """Make all workers hand over their connections, and return the errors.
 
         Args:
             sockets: the sockets to the processes that receive the connections. They are dealt out
                 to the workers round-robin, and this call closes them.
             timeout_s: how long exchanges may take to end.
-            lingers: whether `release` follows, so that workers keep connections that cannot move.
         """
         commands: dict[WorkerSlot, tuple[messages.Message, list[int]]] = {}
         for index, slot in enumerate(self.slots):
             fds = [sock.fileno() for sock in sockets[index :: self.worker_count]]
-            commands[slot] = messages.SendConnections(len(fds), timeout_s, lingers), fds
+            commands[slot] = messages.SendConnections(len(fds), timeout_s), fds
         try:
             return await command_workers(commands, timeout_s=timeout_s)
         finally:

@@ -62,20 +62,22 @@ def test_records_are_the_same_in_whichever_order_they_come(
 
 @given(st.lists(records(), max_size=300), st.lists(records(), max_size=300), st.booleans())
 def test_a_comparison_leaves_nothing_out(
-    mine: list[KeyRecord], theirs: list[KeyRecord], knows_packed: bool
+    mine: list[KeyRecord], theirs: list[KeyRecord], is_packed: bool
 ) -> None:
     member, acceptor, disk = a_member(mine)
     copying, source = Copying(member, acceptor), Copying(*a_member(theirs)[:2])
-    copying.on_stream_changed(PEER, knows_packed=knows_packed)
+    if not is_packed:  # A member that is a majority by itself has caught up.
+        member.quorum = Quorum(1, (NodeName("a"), PEER), 1)
     copying.pull_next([PEER], 0.0)
     while member.effects:
         (pull,), member.effects = member.effects, []
         assert isinstance(pull, Send)
         assert isinstance(pull.message, RecordsPull)
+        assert is_packed or not pull.message.packed
         copying.receive(PEER, source.answer(pull.message), 0.0, is_urgent=True)
     disk.commit()
     assert accepted(disk) == accepted(a_member(mine + theirs)[2])
-    assert copying.is_caught_up()
+    assert copying.has_compared([PEER])
 
 
 @given(ballots, ballots)

@@ -9,7 +9,7 @@ last had contact. Even then one must let go soon, if ARP passes between them.
 
 import itertools
 import sys
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from typing import Any
 
 from meshlb.core.addresses.holder import KERNEL_REMOVAL_S
@@ -35,13 +35,12 @@ class Wan(Lan):
         seed: int,
         layout: str = "eewwx",
         *,
-        older: Iterable[str] = (),
         sites: type[Sites] = Sites,
         **options: Any,
     ) -> None:
         super().__init__(seed, machines=len(layout), addresses=2, **options)
         self.places = dict(zip(self.machines, layout, strict=True))
-        self.older, self._new_sites = {*older}, sites
+        self._new_sites = sites
         self.one_way: set[tuple[str, str]] = set()
         self._sites = {name: sites({}, 0.0) for name in self.machines}
         self._terms = dict.fromkeys(self.machines, NO_SITE)
@@ -67,8 +66,6 @@ class Wan(Lan):
 
     def _site(self, machine: Machine, now: float) -> Site:
         me, voters = machine.name, machine.voters.names
-        if me in self.older:
-            return NO_SITE
         answering = [name for name in voters if name == me or self._talk(me, name, SILENT_S)]
         place, others = self.places[me], [name for name in self.machines if name != me]
         own = SiteReport(NEAR[place], place == "x", 2 * len(answering) <= len(voters))
@@ -80,7 +77,7 @@ class Wan(Lan):
             if not own.is_cut_off:
                 self._write_off(me, name, is_out=name not in live)
         sites = self._sites[me]
-        self._terms[me] = sites.review(own, now, others=others, live=live, unsupporting=self.older)
+        self._terms[me] = sites.review(own, now, others=others, live=live)
         return self._terms[me]
 
     def _talk(self, one: str, other: str, within_s: float) -> bool:
@@ -100,7 +97,7 @@ class Wan(Lan):
         super()._asked(machine, sender, request)
 
     def _lends_by(self, machine: Machine, sender: str) -> VotersList | None:
-        is_at_site = self._terms[machine.name].rivals and sender not in self.older
+        is_at_site = self._terms[machine.name].rivals
         at_site = machine.voters._replace(may_lease=True) if is_at_site else None
         return super()._lends_by(machine, sender) or at_site
 
@@ -156,7 +153,6 @@ class Wan(Lan):
             name, other = rng.sample(sorted(self.machines), 2)
             match rng.randrange(11):
                 case 0:
-                    self.older.discard(name)
                     self.restart(name)
                 case 1:
                     self.pause(name, rng.choice((0.6, 1.5, 3.0, 10.0)))
@@ -184,8 +180,7 @@ class Wan(Lan):
 def trial(seed: int, **broken: type) -> list[str]:
     """Return what goes wrong under random faults, and after them."""
     layout = LAYOUTS[seed % len(LAYOUTS)]
-    older = [f"n{1 + seed // 5 % len(layout)}"] if seed % 5 == 0 else []
-    wan = Wan(seed, layout, older=older, voters=3 if layout == "ewxeew" else None, **broken)
+    wan = Wan(seed, layout, voters=3 if layout == "ewxeew" else None, **broken)
     wan.pass_time(5)
     wan.trouble(30)
     wanted = {address for place in layout for address in NEAR[place]}

@@ -47,11 +47,11 @@ def test_a_site_survives_its_holder_before_or_after_the_links_fail(is_first: boo
     assert wan.holders()[EAST] == [spare]
 
 
-def test_nothing_changes_on_one_network_or_next_to_an_older_release() -> None:
-    for wan, *_ in (settled("eexxx"), settled(older=["n5"])):
-        wan.cut_links(*VPN)
-        wan.pass_time(4)
-        assert wan.holders()[EAST] == []
+def test_nothing_changes_on_one_network() -> None:
+    wan, *_ = settled("eexxx")
+    wan.cut_links(*VPN)
+    wan.pass_time(4)
+    assert wan.holders()[EAST] == []
 
 
 class NoRivals(Sites):

@@ -13,7 +13,7 @@ from meshlb.cluster.pins import absence
 from meshlb.core.pins import pin
 from meshlb.model import NodeName, SessionKey
 from meshlb.store.pins import expiry
-from meshlb.wire.versions import OUR_VERSIONS, Feature, Versions
+from meshlb.wire.versions import OUR_VERSIONS, Versions
 from tests.sim.mesh.plan import Fault, Step, draw_plan
 from tests.sim.mesh.process import Process
 from tests.sim.mesh.trial import Trial
@@ -131,16 +131,3 @@ def test_uses_reach_a_member_that_lacks_only_the_link_to_their_node(*, is_cut: b
         assert len(live_keys(process)) == KEYS
         has_pulled = process.counters.pulls_started > pulls_before[process.name]
         assert has_pulled == (is_cut and process.name == other)
-
-
-def test_no_lifetimes_are_pulled_from_a_release_that_sends_chunks_without_pauses() -> None:
-    user, _, other = everybody = names(0, 1, 2)
-    older = replace(OUR_VERSIONS, features=OUR_VERSIONS.features & ~Feature.EVENTS)
-    trial = trial_of((everybody, ()), older)
-    trial.plan_fault(Fault(CUT_AT_S, "cut", CUT_S, ways=((user, other), (other, user))))
-    for number, use in product(range(KEYS), range(8)):
-        trial.plan_step(Step(5.0 + use * USED_EVERY_S, "request", user, number))
-    trial.world.run(CUT_AT_S)
-    pulls_before = [process.counters.pulls_started for process in trial.mesh.processes()]
-    trial.world.run(CUT_AT_S + TTL_S + 60.0)
-    assert [process.counters.pulls_started for process in trial.mesh.processes()] == pulls_before

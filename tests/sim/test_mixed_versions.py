@@ -1,11 +1,11 @@
-"""Nodes of this program and of the first release keep the invariants, in both restart orders."""
+"""Nodes of this program and of the last release keep the invariants, in both restart orders."""
 
 import pytest
 
 from meshlb.wire.versions import ALL_FEATURES, OUR_VERSIONS, Feature, Versions
 from tests.sim.mesh.plan import draw_plan
 from tests.sim.mesh.trial import Trial, run_plan
-from tests.sim.mesh.variants import FIRST_RELEASE, Direction, rolling_plan
+from tests.sim.mesh.variants import LAST_RELEASE, Direction, rolling_plan
 
 SEEDS = 4
 SEEDS_PER_TEST = 2
@@ -21,7 +21,7 @@ def test_a_mesh_that_is_restarted_into_another_release_keeps_every_invariant(
         assert not result.violation, f"seed {seed} {direction}: {result.violation}"
 
 
-@pytest.mark.parametrize(("direction", "at_last"), [("up", OUR_VERSIONS), ("down", FIRST_RELEASE)])
+@pytest.mark.parametrize(("direction", "at_last"), [("up", OUR_VERSIONS), ("down", LAST_RELEASE)])
 def test_hosts_go_over_and_links_between_releases_have_the_features_of_both(
     direction: Direction, at_last: Versions
 ) -> None:
@@ -36,5 +36,5 @@ def test_hosts_go_over_and_links_between_releases_have_the_features_of_both(
 
     trial.judge.check = check_links  # type: ignore[method-assign]  # checks more
     assert not trial.run().violation
-    assert spoken == {ALL_FEATURES, FIRST_RELEASE.features}
+    assert spoken == {ALL_FEATURES, LAST_RELEASE.features}
     assert [process.versions for process in trial.mesh.processes()].count(at_last) >= 1

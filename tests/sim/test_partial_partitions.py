@@ -7,7 +7,7 @@ import pytest
 from meshlb.core.membership.timings import WAN
 from meshlb.wire.messages import Rank
 from tests.sim.mesh.plan import draw_plan
-from tests.sim.mesh.sites import CUT_AT, RELEASE_0_6, partial_plan
+from tests.sim.mesh.sites import CUT_AT, WITHOUT_TIES, partial_plan
 from tests.sim.mesh.trial import Trial, run_plan
 
 
@@ -25,9 +25,9 @@ def test_in_the_default_mode_both_sites_hash_and_keep_their_duties() -> None:
     assert not run_plan(replace(plan, is_strict=False)).violation
 
 
-def test_the_checks_fail_for_a_release_that_breaks_no_ties() -> None:
+def test_the_checks_fail_for_members_that_break_no_ties() -> None:
     plan = partial_plan(draw_plan(0), course="steady", layout=(1, 1))
-    plan = replace(plan, is_strict=True, versions=RELEASE_0_6)
+    plan = replace(plan, is_strict=True, versions=WITHOUT_TIES)
     assert run_plan(plan).violation.startswith("invariant 18")
 
 

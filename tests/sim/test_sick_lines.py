@@ -10,7 +10,6 @@ from meshlb.cluster.fitness import PADDING
 from meshlb.core.fitness.checks import MEMBER_DUTIES, Check, Duty
 from meshlb.model import NodeName
 from meshlb.wire.messages import Broadcast
-from meshlb.wire.versions import OUR_VERSIONS, Feature
 from tests.sim.mesh.plan import Fault, draw_plan
 from tests.sim.mesh.ports import Datagram
 from tests.sim.mesh.trial import Trial
@@ -58,11 +57,10 @@ class SickCluster:
         self.world.after(stopped_s + running_s, self.stutter, stopped_s, running_s)
 
     def given_up(self) -> dict[NodeName, Duty]:
-        """Return the duties that members have given up, on which all new releases must agree."""
+        """Return the duties that members have given up, on which all members must agree."""
         views = [
             {it: duties for it in self.mesh.hosts if (duties := p.dispatcher.fitness.given_up(it))}
             for p in self.mesh.processes()
-            if Feature.FITNESS in p.versions.features
         ]
         assert views == views[:1] * len(views)
         return views[0]
@@ -166,17 +164,6 @@ def test_a_tunnel_that_never_carried_large_datagrams_is_not_sick() -> None:
     FAULTS["MTU"][0](cluster)
     cluster.start().world.pass_time(NOTICED_S)
     assert (cluster.given_up(), cluster.diagnoses()) == ({}, [])
-
-
-def test_a_slow_node_of_an_older_release_is_named_and_nobody_yields() -> None:
-    cluster = SickCluster()
-    cluster.mesh.hosts[cluster.sick].versions = replace(
-        OUR_VERSIONS, features=OUR_VERSIONS.features & ~Feature.FITNESS
-    )
-    cluster.start().mesh.processes()[0].dispatcher.fitness.freeze_for_upgrade()
-    cluster.delay(0.15)
-    cluster.world.pass_time(NOTICED_S)
-    assert (cluster.given_up(), cluster.diagnoses()) == ({}, [((cluster.sick,), Check.LINE_SLOW)])
 
 
 @pytest.mark.parametrize("for_s", [1.0, 2.5, 5.0, 12.0])

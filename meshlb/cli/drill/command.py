@@ -37,12 +37,8 @@ USED_BY_MACHINE: Final = (
 )
 """The options that the scenario `machine` (the loss of a simulated machine) uses."""
 
-REFUSED_BY_MACHINE: Final = (
-    *("send", "send_first", "expect", "backend_pattern", "key_pattern", "method", "fields"),
-    *("socket_io", "connect", "probe", "keep_open", "sources", "no_sticky", "listener", "password"),
-    *("room_size", "client_cert", "client_key"),
-)
-"""The options that `machine` refuses. It ignores its other unused options."""
+ALSO_FOR_MACHINE: Final = ("scenario", "backend", "pool", "as_json", "html", "junit", "title")
+"""The other parameters that `machine` accepts."""
 
 
 @click.command()
@@ -327,9 +323,16 @@ def _prepare_machine(options: dict[str, Any]) -> PreparedDrill:
 
     if not options["backend"]:
         raise click.UsageError("the scenario 'machine' needs the configuration FILE of a node")
-    if any(options[name] for name in REFUSED_BY_MACHINE):
+    ctx = click.get_current_context()
+    if unused := [
+        param.opts[0]
+        for param in ctx.command.params
+        if param.name not in (*USED_BY_MACHINE, *ALSO_FOR_MACHINE)
+        and ctx.get_parameter_source(str(param.name)) is click.core.ParameterSource.COMMANDLINE
+    ]:
         raise click.UsageError(
-            "the scenario 'machine' sends its own HTTP requests to its own backends"
+            "the scenario 'machine' sends its own HTTP requests to its own backends, and causes its"
+            f" own fault: leave out {', '.join(unused)}"
         )
     config = read(Path(options["backend"]), options["pool"])
     make_options = partial(DrillOptions, **{name: options[name] for name in USED_BY_MACHINE})

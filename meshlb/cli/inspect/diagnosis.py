@@ -238,8 +238,7 @@ def check_c_extension(status: StatusView) -> Iterator[Finding]:
 def check_openssl_access(settings: Settings, status: StatusView) -> Iterator[Finding]:
     """Report a node with TLS whose Python does not let it call OpenSSL's functions.
 
-    If no node runs, or it is of release 0.2 and does not report this, examine this command's
-    Python.
+    If no node runs, examine this command's Python.
     """
     serves_tls = any(listener.tls is not None for listener in settings.listeners)
     node_openssl = status.openssl

@@ -23,7 +23,6 @@ from meshlb.errors import StoreError
 from meshlb.model import NodeName
 from meshlb.store.files import NO_CLUSTER, ClusterFile
 from meshlb.wire.topics import PayloadCodec, Topic
-from meshlb.wire.versions import Feature
 
 SITE_TOPIC: Final = Topic("address-site", SiteReport, in_lockdown=True)
 """The members' reports; they pass even while stolen secrets are being replaced."""
@@ -120,20 +119,13 @@ class SiteReports:
             self._post()
 
         others = {*voters, *(member.name for member in mesh.members())} - {mesh.name}
-        without_feature = [
-            member.name
-            for member in mesh.members()
-            if Feature.SITES not in member.versions.features
-        ]
-        self.site = self.sites.review(
-            own_report, now, others=others, live=mesh.live_peers(), unsupporting=without_feature
-        )
+        self.site = self.sites.review(own_report, now, others=others, live=mesh.live_peers())
 
         # `near` has the floating addresses in this machine's networks. `rivals` maps each local
         # address to the site's other members that might get it from a majority.
         if own_report.near and not is_joining:
             # Save the reports only if they are complete. The next process may never hear of a
-            # member that lacks the feature or has not reported, and would overlook it.
+            # member that has not reported, and would overlook it.
             self._save(dict(self.sites.reports) if self.site.rivals and self.site.may_keep else {})
 
         # A member that is cut off keeps no address at which it would only refuse new clients.

@@ -60,7 +60,6 @@ from meshlb.records import dataclass
 from meshlb.version import UPGRADE_PATH
 from meshlb.wire.messages import PushPull
 from meshlb.wire.refusal import Refusal
-from meshlb.wire.versions import Feature
 
 _log = structlog.get_logger("meshlb.cluster")
 
@@ -323,8 +322,7 @@ class TableSync:
         if peer is None or not self.is_complete:
             return
         for member in self._membership.members():
-            # A member that is too old may be in the view through gossip, but it has no stream.
-            if member.name == peer and member.synced and Feature.EVENTS in member.versions.features:
+            if member.name == peer and member.synced:
                 self._pins.pull_missed_uses(peer)
 
     def advance(self, connected: set[NodeName], now: float) -> None:

@@ -1,8 +1,7 @@
 """Feeds the key-value store's consensus with the members, their streams and their messages.
 
 The consensus (`core.consensus`) decides on the keys of Redis clients. It gets one event for each
-change, but never learns of streams to members that do not support the store. In a node that keeps
-no values, the events are dropped.
+change. In a node that keeps no values, the events are dropped.
 
 Spec: protocol/spec/values.md.
 """
@@ -22,8 +21,7 @@ from meshlb.core.consensus.events import (
 from meshlb.core.membership.membership import Membership
 from meshlb.hooks import LateBound, Notification
 from meshlb.model import MemberState
-from meshlb.wire.values import Abstention, ValuesMessage, VotersState
-from meshlb.wire.versions import Feature
+from meshlb.wire.values import ValuesMessage
 
 VALUES_MESSAGES: Final[frozenset[type]] = frozenset(get_args(ValuesMessage))
 """The types of the messages that belong to the key-value store's consensus."""
@@ -51,19 +49,12 @@ class ValuePeers:
         return last is not None and last.has_majority != self._membership.has_majority
 
     def on_stream_opened(self, link: Link) -> None:
-        """Report a new stream, if the peer takes part in the consensus."""
-        if link.supports(VotersState):
-            supports_packed_ballots = link.dialect.has(Feature.PACKED_BALLOTS)
-            # A member that supports `Abstention` understands that another has stopped voting for
-            # now.
-            self._on_event.notify(
-                PeerConnected(link.name, link.supports(Abstention), supports_packed_ballots)
-            )
+        """Report a new stream."""
+        self._on_event.notify(PeerConnected(link.name))
 
     def on_stream_closed(self, link: Link) -> None:
         """Report that a stream has closed."""
-        if link.supports(VotersState):
-            self._on_event.notify(PeerLost(link.name))
+        self._on_event.notify(PeerLost(link.name))
 
     def on_messages(self, link: Link, messages: tuple[ValuesMessage, ...]) -> None:
         """Pass on the consensus messages from one frame of a peer."""

@@ -94,14 +94,12 @@ class Sites:
         *,
         others: Collection[NodeName],
         live: Collection[NodeName],
-        unsupporting: Collection[NodeName],
     ) -> Site:
         """Return the conditions under which this member may hold its local addresses now.
 
         Args:
             own: this member's own report.
             others: all other members and voters, live or not.
-            unsupporting: the members whose release lacks the feature SITES, that is, these rules.
         """
         if own.is_cut_off:
             self._settled_at = math.inf
@@ -120,8 +118,8 @@ class Sites:
         local = [
             address for address in own.near if any(address not in report.near for report in serving)
         ]
-        # A member that has not reported, or lacks the feature, might be an unknown rival.
-        unknown = {*others}.difference(self.reports).union(unsupporting) - self._out_of_majority
+        # A member that has not reported might be an unknown rival.
+        unknown = {*others}.difference(self.reports) - self._out_of_majority
         rivals = {
             address: self.members_on_network(address) - self._out_of_majority for address in local
         }

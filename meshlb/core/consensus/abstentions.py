@@ -34,8 +34,7 @@ class Abstentions:
         self._pair = pair
         self.announced = Abstention(abstains=False, takes_records=True)
         """Whether this member abstains, and still stores the changes of a minority if it does."""
-        self.peers_with_feature: set[NodeName] = set()
-        """The connected members that understand abstentions and delegates (feature ABSTENTION)."""
+        self.connected_peers: set[NodeName] = set()
 
     def should_abstain(self, *, is_disk_hung: bool) -> bool:
         """Return whether clients fare better if this member abstains, although it could vote."""
@@ -54,11 +53,11 @@ class Abstentions:
             return False  # This side of a partition has to remain the majority.
 
         # Without this vote, the others have to continue as a minority, or by a casting vote.
-        # A newcomer needs this member's vote to get its own, and a member of 0.4 would just wait.
-        all_peers_can_cope = (
-            electorate.peer_states.keys() <= self.peers_with_feature & electorate.proven.proven
+        # A newcomer needs this member's vote to get its own.
+        all_peers_have_votes = (
+            electorate.peer_states.keys() <= self.connected_peers & electorate.proven.proven
         )
-        return all_peers_can_cope and (member.mode == "available" or self._pair.is_dispensable)
+        return all_peers_have_votes and (member.mode == "available" or self._pair.is_dispensable)
 
     def delegates(self) -> tuple[NodeName, ...]:
         """Return the voters that could act for this member while it abstains, the best first.
@@ -67,7 +66,7 @@ class Abstentions:
         """
         electorate = self._electorate
         health_rank = self._member.health_rank
-        candidates = electorate.voting_peers & self.peers_with_feature
+        candidates = electorate.voting_peers & self.connected_peers
         return tuple(
             sorted(
                 candidates,
@@ -80,19 +79,19 @@ class Abstentions:
         if abstention == self.announced:
             return False
         self.announced = abstention
-        for peer in sorted(self.peers_with_feature):
+        for peer in sorted(self.connected_peers):
             self._member.send(peer, abstention, before_commit=True)
         return True
 
     def on_peer_connected(self, peer: NodeName) -> None:
-        """Note a new stream to a peer that has the feature, and repeat an abstention on it."""
-        self.peers_with_feature.add(peer)
+        """Note a new stream to a peer, and repeat an abstention on it."""
+        self.connected_peers.add(peer)
         if self._member.abstains:
             self._member.send(peer, self.announced, before_commit=True)
 
     def forget(self, peer: NodeName) -> None:
         """Forget what `peer` has announced on a stream that has ended."""
-        self.peers_with_feature.discard(peer)
+        self.connected_peers.discard(peer)
         self._member.abstainers.pop(peer, None)
 
     def needs_disk(self, message: ValuesMessage) -> bool:

@@ -415,7 +415,7 @@ class Agreement:
             # The partner gets the casting vote first, or it would fail its changes for a moment.
             self._pair.forget_comparison()
             self._pair.update(now, acts_as_minority=self._majority.acts_as_minority)
-            self._electorate.send_postponed_state(self.abstentions.peers_with_feature)
+            self._electorate.send_postponed_state(self.abstentions.connected_peers)
         if not self.abstentions.announce(Abstention(bool(reason), takes_records)):
             return []
 
@@ -604,13 +604,12 @@ class Agreement:
             self._has_new_voter_stream |= event.peer in self._member.quorum.names
             self._leases.on_peer_connected(event.peer)
             self._acceptor.granted_leases.on_peer_connected(now)
-            self._copying.on_stream_changed(event.peer, knows_packed=event.supports_packed_ballots)
+            self._copying.restart_with(event.peer)
             self._restore_check.on_peer_connected(event.peer, now)
 
             # An abstention is announced again on each new stream, in both directions.
             self._forget_abstention(event.peer)
-            if event.supports_abstention:
-                self.abstentions.on_peer_connected(event.peer)
+            self.abstentions.on_peer_connected(event.peer)
 
             self._electorate.on_peer_connected(event.peer)
             self._update_reachability(now)
@@ -619,7 +618,7 @@ class Agreement:
             self._proposer.ask_again(event.peer)
         elif isinstance(event, PeerLost):
             self._assemblers.pop(event.peer, None)
-            self._copying.on_stream_changed(event.peer, knows_packed=False)
+            self._copying.restart_with(event.peer)
             self._restore_check.on_peer_lost(event.peer)
             self._electorate.on_peer_lost(event.peer)
             self._forget_abstention(event.peer)
@@ -727,7 +726,7 @@ class Agreement:
 
         # Add the effects that were collected during the step.
         if self._member.abstains:  # It holds back its state until its voter status is on disk.
-            self._electorate.send_postponed_state(self.abstentions.peers_with_feature)
+            self._electorate.send_postponed_state(self.abstentions.connected_peers)
         for (peer, before_commit), requests in self._agreed_requests.items():
             for start in range(0, len(requests), MESSAGES_PER_FRAME_MAX):
                 batch = tuple(requests[start : start + MESSAGES_PER_FRAME_MAX])

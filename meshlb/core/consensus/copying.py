@@ -79,8 +79,6 @@ class Copying:
         """
         self._requested_key_count = 0
         self._requested_upto: ValueKey | None = None
-        self._peers_with_packed_ballots: set[NodeName] = set()
-        """The connected members that have the feature PACKED_BALLOTS."""
         self.awaits_answer = False
         """Whether a request is unanswered. Its answer may hold an older record than this member
         has, so no tombstone may be removed meanwhile.
@@ -101,13 +99,6 @@ class Copying:
         self._last_compared_key.clear()
         self._peer = None
         self.awaits_answer = False
-
-    def on_stream_changed(self, peer: NodeName, *, knows_packed: bool) -> None:
-        """Handle the opening or closing of the stream to `peer`."""
-        self.restart_with(peer)
-        self._peers_with_packed_ballots.discard(peer)
-        if knows_packed:
-            self._peers_with_packed_ballots.add(peer)
 
     def restart_with(self, peer: NodeName) -> None:
         """Start over with `peer`, because messages from it may have been lost."""
@@ -165,7 +156,7 @@ class Copying:
         after = self._last_compared_key.get(self._peer)
         # Packed ballots are faster, but make the peer send its older records too. Once this member
         # has caught up, the peer is rarely ahead, so those would be all that it sends.
-        if self._peer in self._peers_with_packed_ballots and not self.is_caught_up():
+        if not self.is_caught_up():
             pull = self._acceptor.build_packed_pull(self._last_request, after, key_count)
         else:
             pull = self._acceptor.build_pull(

@@ -128,10 +128,6 @@ class PeerConnected:
     """A new stream with `peer`; messages on an earlier stream may be lost."""
 
     peer: NodeName
-    supports_abstention: bool = False
-    """Whether the stream has the feature ABSTENTION, by which a member may stop voting."""
-    supports_packed_ballots: bool = False
-    """Whether the stream has the feature PACKED_BALLOTS, for comparing ballots undecoded."""
 
 
 @dataclass(frozen=True, slots=True)

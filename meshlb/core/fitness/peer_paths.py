@@ -30,7 +30,6 @@ from meshlb.core.membership.members import MEMBERS_MAX, Member
 from meshlb.core.membership.timings import Timings
 from meshlb.model import Address, MemberState, NodeName
 from meshlb.records import dataclass
-from meshlb.wire.versions import Feature
 
 FIRST_TEST_SEQ: Final = 1 << 40
 """The first sequence number of this sensor's pings; those of the membership never get this far."""
@@ -123,8 +122,8 @@ class _PathTest:
     amount: int = 0
     """The size of `fault`: a loss in percent, a delay in milliseconds, or else 0."""
 
-    def next_round(self, now: float, *, may_send_large: bool) -> list[PingTransport]:
-        """Return the transport of each ping of this round; `may_send_large` allows a large one."""
+    def next_round(self, now: float) -> list[PingTransport]:
+        """Return the transport of each ping of this round."""
         self.samples = {
             sample.seq: sample
             for sample in self.samples.values()
@@ -133,9 +132,7 @@ class _PathTest:
         transports = [*[PingTransport.DATAGRAM] * SMALL_PINGS, PingTransport.STREAM]
         # A large ping goes out every `FAULT_ROUNDS` rounds, and in every round until it is
         # answered.
-        if may_send_large and (
-            self.unanswered[PingTransport.LARGE] or not self.rounds % FAULT_ROUNDS
-        ):
+        if self.unanswered[PingTransport.LARGE] or not self.rounds % FAULT_ROUNDS:
             transports.append(PingTransport.LARGE)
 
         # Count this round as unanswered in advance; an answer resets the counters.
@@ -281,16 +278,8 @@ class PeerPathSensor:
             baseline = baseline._replace(large_at=now)
         if baseline is not previous:
             keep_newest(self.baselines, peer, baseline, MEMBERS_MAX)
-        if (
-            sample.transport is PingTransport.DATAGRAM
-            and peer not in self._large_ping_sent_at
-            and self._supports_tests(peer)
-        ):
+        if sample.transport is PingTransport.DATAGRAM and peer not in self._large_ping_sent_at:
             self._large_ping_sent_at[peer] = self._next_large_at = -math.inf
-
-    def _supports_tests(self, peer: NodeName) -> bool:
-        """Return whether the release of `peer` supports test pings, including large ones."""
-        return Feature.FITNESS in self._peers[peer].versions.features
 
     def _slow_threshold_s(self, peer: NodeName) -> float:
         """Return the round-trip time from which the path to `peer` counts as slow."""
@@ -340,10 +329,8 @@ class PeerPathSensor:
                         self._keep_testing(other, now)
             if now > test.looked_bad_at + END_TEST_AFTER_S:
                 del self.tests[peer]
-            # Releases up to 0.4.1 take these pings for signs of life, even from a node that
-            # receives nothing. So they get no more pings once they stop answering.
-            elif test.silent_rounds < 2 or self._supports_tests(peer):
-                for transport in test.next_round(now, may_send_large=self._supports_tests(peer)):
+            else:
+                for transport in test.next_round(now):
                     seq = next(self._sequence)
                     test.samples[seq] = _Sample(transport, seq, now)
                     pings.append(PathPing(self._peers[peer], transport, seq))

@@ -17,7 +17,6 @@ from meshlb.model import Address, BootId, MemberState, NodeName
 from meshlb.records import dataclass
 from meshlb.wire.messages import Message
 from meshlb.wire.refusal import Refusal
-from meshlb.wire.versions import Feature
 
 VIEW_ID_BYTES: Final = 8
 
@@ -154,12 +153,9 @@ class ViewChanged:
         members = [m for m in members if m.name not in other_side]
         synced = sorted((m for m in members if m.is_live and m.synced), key=lambda m: m.name)
 
-        # A member's term is odd while it has resigned. Terms are ignored unless every synced
-        # member supports resigning.
-        uses_terms = any(m.term for m in synced) and all(
-            Feature.RESIGNING in m.versions.features for m in synced
-        )
-        resigned = [m.name for m in synced if uses_terms and m.has_resigned]
+        # A member's term is odd while it has resigned.
+        uses_terms = any(m.term for m in synced)
+        resigned = [m.name for m in synced if m.has_resigned]
         # Two owners have to remain, as the primary and the backup of each key.
         excusable = (
             name

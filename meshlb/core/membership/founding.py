@@ -39,8 +39,8 @@ class Founding:
         Args:
             my_address: this node's address.
             size: the cluster size that the operator has configured, or 0.
-            size_before: the size of the cluster when this node was last in the majority under
-                0.1.0 without voters, or 0.
+            size_before: the size of the cluster when this node was last in the majority,
+                according to its disk, or 0.
         """
         self._my_address = my_address
         self._configured_size = size
@@ -53,7 +53,7 @@ class Founding:
         self.has_quorate_peer = False
         """Whether a peer has reported that its view is quorate.
 
-        Unmet seeds are no longer counted then. This is for peers of 0.1.0 without voters.
+        Unmet seeds are no longer counted then. That peer may have fewer seeds than this node.
         """
 
     def set_seeds(

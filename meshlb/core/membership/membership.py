@@ -93,7 +93,7 @@ class Membership:
         has_unresolved: whether a host name that has not resolved yet may add more seeds.
         size: how many members bootstrap the cluster; 0 if no operator has set it.
         size_before: how many members the cluster had when this node was last in the majority,
-            under 0.1.0 without voters.
+            according to its disk; it counts only while no voters are known.
         previous_since: for each member that the previous process knew, since when it has been in
             its state.
         versions: the protocol versions and features that this node supports.
@@ -716,22 +716,13 @@ class Membership:
             for member in self._view.all()
             if member.is_live and (member.synced or member.is_witness or was_quorate)
         }
-        # Without working voters there is no lease, so the members of the view are counted.
-        if not self._majority.voters or self._are_most_voters_downgraded():
+        # Without voters there is no lease, so the members of the view are counted.
+        if not self._majority.voters:
             return len(present) >= majority_of(self.cluster_size)
         has_synced_majority = (
             len(present & self._majority.confirming_voters(now)) >= self._majority.quorum_size
         )
         return self._majority.is_held and (was_quorate or has_synced_majority)
-
-    def _are_most_voters_downgraded(self) -> bool:
-        """Return whether most voters were downgraded to a build of 0.1.0 without votes."""
-        unable_to_vote = {
-            member.name
-            for member in self._view.all()
-            if member.is_live and Feature.VALUES not in member.versions.features
-        }
-        return len(self._majority.voters - unable_to_vote) < self._majority.quorum_size
 
     def _emit_member_change(
         self, before: Member | None, after: Member, reason: str, now: float

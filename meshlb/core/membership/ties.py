@@ -175,12 +175,10 @@ class TieBreaker:
         self.relays = {name: relay for name, relay in self.relays.items() if name in self._reports}
 
         is_all_well = not (unreached or self._reports or me.stands_aside)
-        # Features are flags that each member announces. Standing aside needs TIES at all members.
-        # Reporting only needs SITES, since members with that feature forward reports whatever their
-        # mode.
-        required_feature = Feature.TIES if self._is_strict else Feature.SITES
-        if is_all_well or any(
-            required_feature not in member.versions.features for member in (me, *live)
+        # A strict member may stand aside, which needs the role TIES at all members.
+        if is_all_well or (
+            self._is_strict
+            and any(Feature.TIES not in member.versions.features for member in (me, *live))
         ):
             self.tie = NO_TIE
             self._losing_since = math.inf

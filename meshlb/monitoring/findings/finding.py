@@ -47,8 +47,7 @@ class FindingType:
         kind: the category, such as "backends_down", which several types may share.
         subject: tells a finding from others of its kind, and is hashed into its id. Mutes and
             pagers keep ids, so it must never change, and must name nothing that varies during an
-            incident. Subjects that date from release 0.4 are whole sentences, because that release
-            made its ids from those.
+            incident. Some are whole sentences, because stored ids were made from those.
         text: a short sentence; by default the subject.
         detail: the figures, the reason or the remedy.
         grade: ranks the variants (see `stage`) that have the same severity, from 1 for the mildest;

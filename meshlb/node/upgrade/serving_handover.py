@@ -109,24 +109,19 @@ class ServingHandover:
             # Rooms are not compared with the stick table during a pause, so catch up on that.
             self._rooms.review_all()
 
-    async def send_connections(
-        self, sockets: Sequence[socket], *, timeout_s: float, lingers: bool = False
-    ) -> list[str]:
+    async def send_connections(self, sockets: Sequence[socket], *, timeout_s: float) -> list[str]:
         """Hand over all connections after `pause`, and return the errors.
 
         Args:
             sockets: lead to the processes that receive the connections; at least as many as this
                 node has processes that accept clients.
             timeout_s: how long requests in progress may take to end.
-            lingers: whether `linger` follows, for the connections that cannot move.
         """
         if self._workers.worker_count:
-            return await self._workers.send_connections(
-                sockets, timeout_s=timeout_s, lingers=lingers
-            )
+            return await self._workers.send_connections(sockets, timeout_s=timeout_s)
         channels = [FdChannel(sock) for sock in sockets]
         error = await run_command(
-            self._own_plane, SendConnections(len(sockets), timeout_s, lingers), channels
+            self._own_plane, SendConnections(len(sockets), timeout_s), channels
         )
         return [error] if error else []
 

@@ -53,7 +53,7 @@ from meshlb.net.containment import run_once
 from meshlb.net.fd_passing import FdChannel, FdMessage
 from meshlb.net.start_progress import has_supervisor
 from meshlb.node.listening import ListeningSockets
-from meshlb.node.redis.redis_service import ABILITIES, RedisService
+from meshlb.node.redis.redis_service import ABILITIES
 from meshlb.node.serving import Serving
 from meshlb.node.supervision.signals import Supervision
 from meshlb.node.upgrade.container import ends_its_container
@@ -205,9 +205,6 @@ async def _start_successor(argv: Sequence[str], own_identity: Mapping[str, Any])
             # The keys of the payload say what the new release can do; see
             # `NodeHandoff.request_sockets`.
             successor.admin = hello.payload.get("admin")
-            successor.supports_lingering = control_channel.VERSION in hello.payload.get(
-                "earlier", ()
-            )
             successor.knows_state_folders = "state_folder" in hello.payload
 
         if hello.what == "faults":
@@ -219,6 +216,8 @@ async def _start_successor(argv: Sequence[str], own_identity: Mapping[str, Any])
                 f"meshlb {version} is too old to take over; downgrade all nodes to"
                 f" {OLDEST_RELEASE} first"
             )
+        if control_channel.VERSION not in hello.payload["earlier"]:
+            raise UpgradeError("the new program cannot look after this one's remaining connections")
         if hello.payload["identity"] != own_identity:
             raise UpgradeError(
                 "the new configuration belongs to a different node; that needs a restart"
@@ -247,8 +246,6 @@ class Successor:
     Attributes:
         program: its process.
         admin: the address of the admin API in its configuration; None if it does not send one.
-        supports_lingering: whether it can look after old processes that linger for their
-            connections.
         knows_state_folders: whether it can use a state folder; releases up to 0.10.0 cannot.
         has_served: whether it has reported that it serves clients.
     """
@@ -258,7 +255,6 @@ class Successor:
         self._channel = channel
         self.admin: str | None = None
         self.has_served = False
-        self.supports_lingering = False
         self.knows_state_folders = False
         self._their_control_sockets: list[socket.socket] = []
         """The new process's ends of the pairs from `open_control_sockets`, to be sent to it."""
@@ -269,8 +265,8 @@ class Successor:
         return self.program.pid
 
     def open_control_sockets(self, count: int) -> list[socket.socket]:
-        """Open `count` control channels, and return our ends; none unless `supports_lingering`."""
-        pairs = [socket.socketpair() for _ in range(count if self.supports_lingering else 0)]
+        """Open `count` control channels, and return our ends."""
+        pairs = [socket.socketpair() for _ in range(count)]
         self._their_control_sockets = [theirs for _, theirs in pairs]
         return [ours for ours, _ in pairs]
 
@@ -306,18 +302,13 @@ class Successor:
             self.has_served = True
             log.info("upgrade: the new process is serving", pid=self.pid)
 
-            deadline = trio.current_time() + timeout_s
             # "hands" is the number of the new processes that can take over connections.
             new_process_count = ready.payload["hands"]
             handover_sockets = await self._open_handover_sockets(
                 serving.accepting_processes, new_process_count
             )
-            may_linger = self.supports_lingering
-            errors = await serving.handover.send_connections(
-                handover_sockets, timeout_s=timeout_s, lingers=may_linger
-            )
-            if may_linger:
-                await self._send_control_sockets(await serving.earlier.next_control_sockets())
+            errors = await serving.handover.send_connections(handover_sockets, timeout_s=timeout_s)
+            await self._send_control_sockets(await serving.earlier.next_control_sockets())
             await self._channel.send(FdMessage("done"))
             with trio.fail_after(GOODBYE_S_MAX):
                 await self._expect("goodbye")
@@ -337,9 +328,6 @@ class Successor:
         directory.hand_over()
         if errors:
             log.error("upgrade: some connections could not be moved", reasons=errors)
-        # If the new release cannot look after lingering processes, drain what is left in them.
-        if not may_linger and (errors or serving.earlier.all):
-            await serving.drain(timeout_s=max(0.0, deadline - trio.current_time()))
 
     async def _path_to_inherit(self, directory: StoreDirectory) -> Path | None:
         """Return the path at which the new process finds the stores; None for a `data_dir`."""
@@ -357,20 +345,19 @@ class Successor:
         self, serving: Serving, sockets_message: FdMessage, other_messages: Sequence[FdMessage]
     ) -> FdMessage:
         """Send all that the new process needs before it serves, and return its `ready`."""
-        flows = release_flows(serving.plane) if self.supports_lingering else []
+        flows = release_flows(serving.plane)
         # These keys tell the new process what to expect; see `NodeHandoff.request_sockets`. "names"
         # says that this process will name the new one to systemd as the main process. "room_names"
         # says that equal names under a pool's different `shared` rules can be one room (a session
         # that many clients share).
         sockets_message.payload["names"] = self.program.has_launcher
-        sockets_message.payload["earlier"] = self.supports_lingering
+        sockets_message.payload["earlier"] = True
         sockets_message.payload["flows"] = len(flows)
         sockets_message.payload["room_names"] = True  # This release can merge the names of rooms.
         try:
             with trio.fail_after(READY_S_MAX):
                 await self._channel.send(sockets_message)
-                if self.supports_lingering:
-                    await self._send_control_sockets(self._their_control_sockets)
+                await self._send_control_sockets(self._their_control_sockets)
                 for message in (*other_messages, *flows):
                     await self._channel.send(message)
                 ready = await self._expect("ready")
@@ -514,14 +501,13 @@ class NodeHandoff:
         if "moves" not in sockets_message.payload.get("state", ()):
             sockets_message.close()
             await self._refuse_old_process()
-        self._will_be_made_main = sockets_message.payload.get("names", False)
-        if sockets_message.payload.get("earlier"):
-            self.control_sockets = (await self._channel.expect("earlier")).sockets
-            self._watched_message = await self._channel.expect("watched")
-            # Redis subscribers have to be here before any client can publish.
-            self.redis_clients = _redis_clients_in(await self._channel.expect("redis"))
-            for _ in range(sockets_message.payload.get("flows", 0)):
-                self._flows.append(await self._channel.expect("flows"))
+        self._will_be_made_main = sockets_message.payload["names"]
+        self.control_sockets = (await self._channel.expect("earlier")).sockets
+        self._watched_message = await self._channel.expect("watched")
+        # Redis subscribers have to be here before any client can publish.
+        self.redis_clients = _redis_clients_in(await self._channel.expect("redis"))
+        for _ in range(sockets_message.payload["flows"]):
+            self._flows.append(await self._channel.expect("flows"))
         return sockets_message
 
     async def _refuse_old_process(self) -> NoReturn:
@@ -545,7 +531,6 @@ class NodeHandoff:
     async def take_connections(
         self,
         serving: Serving,
-        redis: RedisService,
         directory: StoreDirectory,
         supervision: Supervision,
     ) -> None:
@@ -557,12 +542,9 @@ class NodeHandoff:
                 await supervision.become_main(os.getppid())
             main_pid_settled.set()
 
-        def inherit_supervision(watched: FdMessage) -> None:
-            supervision.inherit(watched)
-            serving.earlier.watched_pid = supervision.watched_pid
-
-        if self._watched_message is not None:
-            inherit_supervision(self._watched_message)
+        assert self._watched_message is not None
+        supervision.inherit(self._watched_message)
+        serving.earlier.watched_pid = supervision.watched_pid
         async with trio.open_nursery() as nursery:
             nursery.start_soon(become_main)
             try:
@@ -577,10 +559,6 @@ class NodeHandoff:
                             message.payload,
                             message.sockets[0],
                         )
-                    elif message.what == "watched":
-                        inherit_supervision(message)
-                    elif message.what == "redis":
-                        redis.adopt(_redis_clients_in(message))
                     elif message.what == "earlier":
                         for sock in message.sockets:
                             serving.earlier.adopt(sock)

@@ -293,7 +293,7 @@ class DataPlaneFactory(PoolContext):
                     pool.init_room_names(
                         [settings.pools[each] for each in group], old_pools.get(name)
                     )
-                    pool.merge_room_names(merges=True)
+                    pool.merge_room_names()
             pool.limit_sharing = self.limit_sharing
             pool.zone = settings.node.zone
             yield pool

@@ -542,7 +542,7 @@ class DataPlane:
         change.limit_plan.apply()
         self._factory.buffers.settings = change.settings.node.buffers
         for pool in changed_pools:
-            pool.merge_room_names(merges=True)
+            pool.merge_room_names()
             pool.chooser.room_gate.is_fenced = self.are_rooms_fenced
         with Contained("rooms"):
             if close_room_gates(old_settings, old_pools, change, self.stick_table.now()):

@@ -43,7 +43,6 @@ from meshlb.proxy.data_plane.start_reload_drain import DataPlane
 from meshlb.proxy.http1.connection import Http1Connection
 from meshlb.records import dataclass
 from meshlb.tunnel.tunnel import Tunnel, TunnelParams, TunnelState
-from meshlb.tunnel.websocket_closing import WebSocketClosing
 from meshlb.upstream.backend import Backend
 
 MOVES_PER_MESSAGE_MAX: Final = 100
@@ -186,17 +185,6 @@ def next_batch(plane: DataPlane, size: int = MOVES_PER_MESSAGE_MAX) -> HandoverB
     return batch
 
 
-def close_unmovable(plane: DataPlane) -> None:
-    """Disconnect idle clients that cannot move. They reconnect to the other process."""
-    for client in plane.clients.connections:
-        if (
-            isinstance(client, Http1Connection)
-            and client.is_between_requests
-            and not client.may_move
-        ):
-            client.close()
-
-
 def _may_move_later(plane: DataPlane) -> bool:
     """Return whether a remaining connection could move once it is idle; those with TLS cannot."""
     return any(tunnel.is_plain for tunnel in plane.tunnels) or any(
@@ -335,35 +323,25 @@ log = structlog.get_logger()
 
 
 async def send_connections(
-    plane: DataPlane, channels: Iterable[FdChannel], *, timeout_s: float, lingers: bool = False
+    plane: DataPlane, channels: Iterable[FdChannel], *, timeout_s: float
 ) -> None:
     """Hand over every connection of `plane`, which is paused, as soon as it can move.
 
     Args:
-        plane: the data plane. The caller may close it, with the clients that are left in it.
+        plane: the data plane, which goes on serving the connections that cannot move.
         channels: lead to the new processes, which get batches round-robin; closed at the end.
         timeout_s: how long to wait for requests in progress to end.
-        lingers: this process will go on serving the connections that cannot move. Otherwise those
-            that are idle are closed, and WebSockets get a Close frame.
 
     Raises:
         HandOverError: no channel is left; connections that have not moved are still here.
     """
     sender = _BatchSender(plane, channels)
-    websocket_closing = WebSocketClosing()
-    deadline = trio.current_time() + (min(timeout_s, MOVE_S_MAX) if lingers else timeout_s)
+    deadline = trio.current_time() + min(timeout_s, MOVE_S_MAX)
     try:
         while True:
             while batch := next_batch(plane, sender.batch_size):
                 await sender.send(batch)
-            if not lingers:
-                close_unmovable(plane)
-                websocket_closing.send_due_frames(
-                    [tunnel for tunnel in plane.tunnels if not tunnel.is_plain]
-                )
-            elif not _may_move_later(plane):
-                break
-            if is_empty(plane) or trio.current_time() >= deadline:
+            if not _may_move_later(plane) or trio.current_time() >= deadline:
                 break
             await trio.sleep(POLL_S)
         await sender.finish()

@@ -153,8 +153,6 @@ class PoolContext:
         table, table_now: the stick table, and its clock in seconds.
         cookie_secrets: the first encrypts load-balancer cookies and TLS tickets, all decrypt them.
         key_secret: the key for the hash of session keys; the same on all nodes.
-        merges_room_names: whether all nodes give a room (a session that many clients share) the
-            same key under all `shared` sticky rules; see `room_names`.
         cookie_clock: the cluster's clock, by which load-balancer cookies are dated.
         find_offset: returns how many picks into its round this process starts round robin, so that
             the cluster's processes do not all begin with the same backend.
@@ -170,7 +168,6 @@ class PoolContext:
     table_now: Callable[[], float]
     cookie_secrets: tuple[bytes, ...]
     key_secret: bytes
-    merges_room_names: bool = True
     cookie_clock: CookieClock = field(default_factory=CookieClock)
     find_offset: FindOffset = no_offset
     samples: SampleQueue = field(default_factory=SampleQueue)

@@ -2,6 +2,7 @@
 
 import asyncio
 import shutil
+import signal
 import subprocess
 from pathlib import Path
 
@@ -34,17 +35,18 @@ def install(source: Path, node: Node) -> None:
     shutil.copytree(source / "meshlb", node.cwd / "meshlb")
 
 
-@pytest.mark.parametrize("dialler", ["old", "new"])
+@pytest.mark.parametrize("dialler", ["old", "new", "one new"])
 def test_new_nodes_found_no_second_cluster_next_to_an_old_node(
     dialler: str, start_backends: StartBackends, tmp_path: Path
 ) -> None:
     plan = Plan(backends=start_backends("nginx", 2), secret=new_secret(), redis_port=free_port())
-    mesh = Mesh(tmp_path, plan)
+    mesh = Mesh(tmp_path, plan, size=4 if dialler == "one new" else 3)
     old, *new = mesh.nodes
     old.cwd = compiled(TOO_OLD)
     old.write_config(plan, new if dialler == "old" else ())
     for node in new:
-        node.write_config(plan, () if dialler == "old" else mesh.nodes)
+        seeds = {"old": [], "new": mesh.nodes, "one new": [old] if node is new[0] else new[:1]}
+        node.write_config(plan, seeds[dialler])
     old.start_and_wait()
     for node in new:
         node.start()
@@ -97,9 +99,9 @@ def test_an_old_voter_that_returns_counts_as_absent_and_stops_upgrades_next_to_i
     assert asyncio.run(ask_anybody([added.door], KEYS)) == sessions
 
 
-@pytest.mark.parametrize("direction", ["up", "down"])
+@pytest.mark.parametrize(("direction", "by"), [("up", "API"), ("up", "signal"), ("down", "API")])
 def test_an_upgrade_in_place_is_refused_and_the_running_process_keeps_its_clients(
-    direction: str, start_backends: StartBackends, tmp_path: Path
+    direction: str, by: str, start_backends: StartBackends, tmp_path: Path
 ) -> None:
     plan = Plan(backends=start_backends("nginx", 3), secret=new_secret(), redis_port=free_port())
     mesh = Mesh(tmp_path, plan, size=1)
@@ -113,7 +115,10 @@ def test_an_upgrade_in_place_is_refused_and_the_running_process_keeps_its_client
         redis.set("session", "cart")
         client_id = redis.client_id()
         install(REPOSITORY if direction == "up" else compiled(TOO_OLD), node)
-        asyncio.run(order(node))
+        if by == "signal":
+            node.signal(signal.SIGUSR2)
+        else:
+            asyncio.run(order(node))
         wait_until(lambda: "upgrade failed" in node.output(), "the upgrade is refused")
         wait_until(lambda: node_is_ready(node), "the old process serves")
         way = UPGRADE_PATH if direction == "up" else "downgrade all nodes to 0.10.0 first"

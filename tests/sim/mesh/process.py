@@ -34,7 +34,7 @@ from meshlb.hooks import LateBound
 from meshlb.model import CLUSTER_SECRET_BYTES, Address, BootId, NodeName, SessionKey
 from meshlb.wire.handshake import Identity
 from meshlb.wire.messages import BackendOverride, Message
-from meshlb.wire.versions import OUR_VERSIONS, Feature, Versions
+from meshlb.wire.versions import OUR_VERSIONS, Versions
 from tests.fakes.collaborators import (
     GIVES_UP_DUTIES,
     NO_CONSENSUS,
@@ -207,8 +207,7 @@ class Process:
         failed = [Reading(self.name, Check.DISK_FAILED)]
         self.dispatcher.fitness.add_sensor(lambda: failed if self.disk.is_failing else ())
         self._value_streams = SimStreams(self, is_coded=is_coded)
-        if Feature.VALUES in self.versions.features:  # The first release knows of no votes.
-            self._take_part_in_votes()
+        self._take_part_in_votes()
 
     def _watch_claims(self) -> None:
         watched = self.pins.claims

@@ -24,9 +24,8 @@ from tests.sim.mesh.plan import NOBODY, Fault, Plan, Sites, draw_plan
 from tests.sim.mesh.process import Process
 from tests.sim.mesh.variants import Direction
 
-RELEASE_0_6 = replace(
-    OUR_VERSIONS, features=Feature(OUR_VERSIONS.features % (2 * Feature.PACKED_BALLOTS))
-)
+WITHOUT_TIES = replace(OUR_VERSIONS, features=OUR_VERSIONS.features & ~Feature.TIES)
+"""What a member announces that is not strict."""
 
 CUT_AT = 8.0
 BROKEN_S = 28.0
@@ -76,7 +75,7 @@ def partial_plan(
         is_strict=rng.random() < 0.5,
         faults=tuple(sorted(faults, key=lambda fault: fault.at)),
         steps=tuple(replace(it, at=it.at * pace) for it in drawn.steps if it.host != witness),
-        versions=RELEASE_0_6 if roll == "up" else OUR_VERSIONS,
+        versions=WITHOUT_TIES if roll == "up" else OUR_VERSIONS,
         witness=witness,
         sites=sites,
     )
@@ -114,8 +113,8 @@ def _course(
 def _restarts(
     rng: Random, roll: Direction, hosts: tuple[NodeName, ...], witness: NodeName
 ) -> list[Fault]:
-    """Return the restarts of some hosts, or of all, into the other release."""
-    then = OUR_VERSIONS if roll == "up" else RELEASE_0_6
+    """Return the restarts of some hosts, or of all, with or without the role TIES."""
+    then = OUR_VERSIONS if roll == "up" else WITHOUT_TIES
     as_witness = replace(then, features=then.features | Feature.WITNESS)
     return [
         Fault(at, kind, 1.0, host, versions=as_witness if host == witness else then)
@@ -162,7 +161,7 @@ class SiteJudge:
         )
         self._mixed[me.boot_id] = self._mixed[me.boot_id] + 1 if is_mixed else 0
         if self._mixed[me.boot_id] > 2:
-            self._judge.fail(18, f"{me.name} stands aside next to an earlier release")
+            self._judge.fail(18, f"{me.name} stands aside next to a member without TIES")
 
     def check_one_serves(self, run_until: Callable[[float], None]) -> None:
         """Send new visitors to all nodes. Just one site, which has backends, must agree on pins."""

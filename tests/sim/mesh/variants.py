@@ -9,7 +9,7 @@ from random import Random
 from typing import Final, Literal
 
 from meshlb.model import Address, NodeName
-from meshlb.wire.versions import OUR_VERSIONS, Feature, Versions
+from meshlb.wire.versions import OUR_VERSIONS, Feature
 from tests.sim.mesh.plan import FIRST_FAULT_S, Fault, Names, Plan
 
 FIRST_S: Final = 6.0
@@ -22,10 +22,10 @@ PORT: Final = 7946
 
 
 Direction = Literal["up", "down"]
-"""From the first release to today's program, or back."""
+"""From the last release to today's program, or back."""
 
-FIRST_RELEASE: Final = Versions(2, 2, Feature.BROADCAST | Feature.COPIES)
-"""What it speaks; it knows nothing of votes."""
+LAST_RELEASE: Final = replace(OUR_VERSIONS, features=OUR_VERSIONS.features & ~Feature.MOVES)
+"""What 0.10.0 announces."""
 
 DOWN_S: Final = 0.8
 """How long a restart takes at the least."""
@@ -51,7 +51,7 @@ def rolling_plan(plan: Plan, direction: Direction) -> Plan:
     """
     rng = Random(f"{plan.seed}/{direction}")
     first, then = (
-        (FIRST_RELEASE, OUR_VERSIONS) if direction == "up" else (OUR_VERSIONS, FIRST_RELEASE)
+        (LAST_RELEASE, OUR_VERSIONS) if direction == "up" else (OUR_VERSIONS, LAST_RELEASE)
     )
     hosts = rng.sample(plan.hosts, len(plan.hosts))
     if rng.random() < 0.3:
@@ -81,10 +81,6 @@ def rolling_plan(plan: Plan, direction: Direction) -> Plan:
     )
 
 
-RELEASE_0_4: Final = replace(
-    OUR_VERSIONS, features=Feature(OUR_VERSIONS.features % (2 * Feature.TOTALS))
-)
-
 SICK_S: Final = 18.0
 """Long enough for a member to give up its duties."""
 
@@ -107,7 +103,7 @@ def sick_plan(plan: Plan) -> Plan:
         for_s = rng.random() * rng.choice((0.01, 1.0, 8.0))
         faults.append(Fault(at, "resign", for_s, rng.choice(plan.hosts)))
     if rng.random() < 0.3:
-        at, versions = rng.uniform(FIRST_S, lasts_s), rng.choice((OUR_VERSIONS, RELEASE_0_4))
+        at, versions = rng.uniform(FIRST_S, lasts_s), rng.choice((OUR_VERSIONS, LAST_RELEASE))
         faults.append(Fault(at, "join", host=NodeName("late"), versions=versions))
     return replace(
         plan,

@@ -57,8 +57,6 @@ class Plan:
     """Whether the plan is from `draw_sick_plan`."""
     is_available: bool = False
     """Whether the mode is "available", and the history must be linearizable all the same."""
-    old_hosts: int = 0
-    """How many of the last hosts lack the feature ABSTENTION."""
     is_default: bool = False
     """Whether the plan is from `draw_default_plan`, and so has the default mode."""
 
@@ -108,8 +106,6 @@ def draw_sick_plan(seed: int) -> Plan:
     is_pair = seed % 3 == 0
     if is_pair:
         plan = replace(plan, hosts=2, late=(), faults=(), is_available=True)
-    elif rng.random() < 0.2:
-        plan = replace(plan, old_hosts=rng.randint(1, 2))
     faults, sick = list(plan.faults), rng.randrange(plan.hosts)
     for _ in range(rng.randint(1, 4)):
         struck = [sick]

@@ -95,16 +95,6 @@ def test_the_first_disk_that_is_freed_gets_what_the_others_have_confirmed() -> N
     assert cluster.get(1, b"k") == b"++++"
 
 
-def test_a_member_with_a_full_disk_reads_next_to_earlier_releases() -> None:
-    cluster = Cluster(3)
-    cluster.hosts[0].knows_abstention = False
-    restart(cluster, 0)
-    fill(cluster, 0, writer=1)
-    cluster.put(1, b"k", b"1")
-    assert cluster.get(0, b"k") == b"1"
-    assert cluster.put(0, b"k", b"2").code == "MISCONF"
-
-
 def test_a_delegated_change_whose_answer_is_lost_is_not_made_again() -> None:
     cluster = Cluster(3)
     cluster.change(1, b"k", append)

@@ -64,8 +64,6 @@ class Trial:
         self.world.deletions_bytes_max = 0 if plan.is_cramped else None
         self.world.flush_s = random.Random(plan.seed ^ 0xF105).choice((0.0, 0.001, 0.02))
         self.hosts = list(self.world.hosts.values())
-        for host in self.hosts[::-1][: plan.old_hosts]:
-            host.knows_abstention = False
         self.keys = [b"key-%d" % number for number in range(plan.keys)]
         self.history: list[Operation] = []
         self.last: list[Operation] = []

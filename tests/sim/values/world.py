@@ -11,9 +11,8 @@ from functools import partial
 from typing import Any
 from unittest.mock import patch
 
-from meshlb.cluster.values import rounds
-from meshlb.core.consensus import without_votes
 from meshlb.cluster.values import replicated_values as values_module
+from meshlb.cluster.values import rounds
 from meshlb.cluster.values.replicated_values import ReplicatedValues, ValueSizeLimits
 from meshlb.core.consensus import (
     delegate,
@@ -24,6 +23,7 @@ from meshlb.core.consensus import (
     proposer,
     restores,
     upkeep,
+    without_votes,
 )
 from meshlb.core.consensus.agreement import Agreement
 from meshlb.core.consensus.events import (
@@ -146,8 +146,6 @@ class Host:
         self.is_paused = False
         self.hung_until = 0.0
         """Until when no flush ends."""
-        self.knows_abstention = True
-        """Whether its streams have the feature ABSTENTION, unlike those of 0.4."""
         self._backlog: list[Call] = []
         self.on_effect: Callable[[Host, Effect], None] = lambda host, effect: None
         self.is_settled = False
@@ -315,17 +313,8 @@ class Hosts(World):
         if one.is_settled != other.is_settled:
             one.is_settled = other.is_settled = True
             self.update_members()
-        are_recent = one.knows_abstention and other.knows_abstention
-        one.take(
-            PeerConnected(
-                other.name, supports_abstention=are_recent, supports_packed_ballots=are_recent
-            )
-        )
-        other.take(
-            PeerConnected(
-                one.name, supports_abstention=are_recent, supports_packed_ballots=are_recent
-            )
-        )
+        one.take(PeerConnected(other.name))
+        other.take(PeerConnected(one.name))
 
     def rename(self, host: Host, name: str) -> Host:
         """The machine of a host that is down gets another name; it keeps its disk."""

@@ -1,4 +1,3 @@
-from dataclasses import replace
 from types import SimpleNamespace
 
 import msgpack
@@ -14,7 +13,6 @@ from meshlb.core.membership.timings import LAN
 from meshlb.wire.codec import encode
 from meshlb.wire.limits import DATAGRAM_PLAIN_BYTES_MAX, NAME_BYTES_MAX
 from meshlb.wire.messages import Ack, Ping
-from meshlb.wire.versions import OUR_VERSIONS, Feature
 from tests.fakes.collaborators import GIVES_UP_DUTIES
 from tests.fakes.fit_cluster import FitCluster
 from tests.fakes.mesh import a_member
@@ -69,14 +67,6 @@ def test_duties_move_across_a_tie_but_not_to_a_member_that_stands_aside(stands_a
     cluster.nodes["a"].tie = Tie(frozenset("a"), frozenset("b"))
     cluster.fail("a", Check.CLIENT_LINK)
     assert cluster.run(5) == sick
-
-
-def test_nothing_is_left_to_an_older_release() -> None:
-    cluster = sick_pair()
-    cluster.change(
-        "b", versions=replace(OUR_VERSIONS, features=OUR_VERSIONS.features & ~Feature.FITNESS)
-    )
-    assert cluster.run(1) == cluster.run(10) == ""
 
 
 @pytest.mark.parametrize(

@@ -62,14 +62,11 @@ class RoomNames:
         )
         """All forms under which a room may have a pin, the likeliest first."""
 
-    def applied_to(self, rule: KeyRule, *, merges: bool) -> KeyRule:
-        """Return `rule` as it is to be used: with the merged form if `merges`, else with its own.
-
-        `merges` is False for the key that the rule has by itself.
-        """
+    def applied_to(self, rule: KeyRule) -> KeyRule:
+        """Return `rule` with the merged form, if it names rooms in another one."""
         if not rule.names_rooms or _form_of(rule) == self._merged_form:
             return rule
-        return replace(rule, merged_form=self._merged_form if merges else None)
+        return replace(rule, merged_form=self._merged_form)
 
     def spellings(self, name: bytes) -> Iterator[tuple[KeySource, str, bytes]]:
         """Yield the hash inputs that an earlier pin of `name` may have had, the likeliest first."""

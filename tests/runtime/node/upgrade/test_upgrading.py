@@ -28,6 +28,7 @@ from meshlb.node.upgrade.upgrading import (
     directory_in,
     identity,
 )
+from meshlb.workers.upgrade.control_channel import VERSION
 from tests.descriptors import open_descriptors
 from tests.peers.harness.ports import free_port
 from tests.tasks import running_tasks
@@ -107,7 +108,14 @@ async def refusal(folder: Path, program: str, *changes: tuple[str, str]) -> Upgr
         ("import os; os._exit(0)", "ended with status 0"),
         ("import os, signal; os.kill(os.getpid(), signal.SIGKILL)", "ended with status -9"),
         (hello(conversation=99, version="9", identity={}), "does not know how to take over"),
-        (hello(conversation=PROTOCOL_VERSION, version="9", identity={}), "a different node"),
+        (
+            hello(conversation=PROTOCOL_VERSION, version="9", earlier=[VERSION], identity={}),
+            "a different node",
+        ),
+        (
+            hello(conversation=PROTOCOL_VERSION, version="9", earlier=[VERSION + 1]),
+            "remaining connections",
+        ),
         (hello(conversation=PROTOCOL_VERSION, version="0.9.1"), "to 0.10.0 first"),
         (HELLO.format(message='FdMessage("ready")'), "does not know how to take over"),
         (HELLO.format(message='FdMessage("faults", ["a", "b"])'), "rejects the configuration"),
@@ -144,7 +152,9 @@ async def test_a_heritage_is_claimed_by_who_the_new_process_is(
     )
     mine = settings(tmp_path)
     payload = {"listeners": [], "cluster": 0, "directory": "/where/it/is", "state": {"moves": []}}
-    await channel.send(FdMessage("sockets", payload))
+    await channel.send(FdMessage("sockets", payload | {"names": False, "flows": 0}))
+    for what in ("earlier", "watched", "redis"):
+        await channel.send(FdMessage(what))
     inherited = await heritage.request_sockets(mine)
     assert inherited.what == "sockets"
     assert directory_in(inherited) == Path("/where/it/is")
@@ -239,7 +249,9 @@ async def test_a_successor_that_falls_silent_is_ended(autojump_clock, is_ready: 
     program = MagicMock(pid=0, end=AsyncMock())
     successor = Successor(program, MagicMock(send=AsyncMock(), receive=receive))
     serving = MagicMock(
-        accepting_processes=1, handover=MagicMock(send_connections=send_connections)
+        accepting_processes=1,
+        earlier=MagicMock(next_control_sockets=AsyncMock(return_value=[])),
+        handover=MagicMock(send_connections=send_connections),
     )
     directory = MagicMock(state_folder=None)
     with trio.fail_after(READY_S_MAX + GOODBYE_S_MAX), pytest.raises(UpgradeError, match="in time"):

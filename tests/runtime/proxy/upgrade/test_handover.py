@@ -2,7 +2,6 @@
 
 import hashlib
 import os
-from functools import partial
 
 import pytest
 import trio
@@ -10,7 +9,6 @@ from structlog.testing import capture_logs
 
 from meshlb.net.fd_passing import FdChannel
 from meshlb.proxy.upgrade import handover
-from meshlb.proxy.upgrade import handover as migration
 from meshlb.proxy.upgrade.staying_connections import REQUEST_IN_FLIGHT_S, StayingConnections
 from tests.runtime.proxy.listeners.proxy_headers import BY_TLS, ENDS, EXPECTS_PROXY
 from tests.runtime.proxy.messages import get, ok, post
@@ -18,7 +16,7 @@ from tests.runtime.proxy.patience import NEVER_S
 from tests.runtime.proxy.rig import DictTable, Rig, eventually, scripted
 from tests.runtime.proxy.sticky import KEYED
 from tests.runtime.proxy.tls import TlsSite
-from tests.runtime.proxy.tunnels.opening import ACCEPTING, OPENING, tunnel
+from tests.runtime.proxy.tunnels.opening import tunnel
 from tests.runtime.proxy.upgrade.successor import BY_HEADER_4S, move, successor_of
 from tests.runtime.proxy.wire import Wire
 
@@ -256,28 +254,6 @@ async def test_a_queued_request_is_served_if_no_process_takes_over(tmp_path):
         assert [(await each.message()).body for each in (client, waiting)] == [b"1", b"2"]
 
 
-async def test_tunnels_over_tls_are_closed_with_1012_between_two_frames(tmp_path):
-    site = TlsSite(tmp_path)
-    async with scripted(tmp_path, listener=site.listener) as rig:
-        client = await site.client(rig)
-        await client.say(OPENING)
-        backend = await rig.accept_request()
-        await backend.accept_upgrade(client, ACCEPTING)
-        async with successor_of(rig) as successor:
-            assert move(rig, successor) == 0
-            await client.pass_to(backend, b"last")
-            channel, there = FdChannel.pair()
-            async with trio.open_nursery() as nursery:
-                nursery.start_soon(migration.receive_connections, successor.plane, FdChannel(there))
-                nursery.start_soon(
-                    partial(migration.send_connections, rig.plane, [channel], timeout_s=NEVER_S)
-                )
-                await client.hear(b"\x88\x02\x03\xf4")
-                await client.pass_to(backend, b"its answer")
-                await backend.close()
-                await client.gone()
-
-
 async def test_an_idle_tls_client_is_served_during_the_pause_and_told_to_reconnect(tmp_path):
     site = TlsSite(tmp_path)
     async with scripted(tmp_path, listener=site.listener) as rig:
@@ -359,7 +335,7 @@ async def test_a_lingering_process_does_not_wait_long_to_move_a_busy_client(rig:
         nursery.start_soon(handover.receive_connections, successor.plane, FdChannel(there))
         unhurried.autojump_threshold, still_s = 0.001, unhurried.autojump_threshold
         with trio.fail_after(2 * handover.MOVE_S_MAX):
-            await handover.send_connections(rig.plane, [channel], timeout_s=NEVER_S, lingers=True)
+            await handover.send_connections(rig.plane, [channel], timeout_s=NEVER_S)
         unhurried.autojump_threshold = still_s
         await backend.answer(client)
     rig.plane.use_table(rig.table, rig.table.now)

@@ -179,11 +179,13 @@ def test_the_text_that_a_timer_logs_has_no_password(
     assert "hunter2" not in result.output
 
 
-@pytest.mark.parametrize("flag", ["--no-sticky", "--method=PUT", "--send=a"])
-def test_the_scenario_machine_refuses_traffic_that_it_would_not_send(
-    ask: Invoke, flag: str
-) -> None:
-    assert "its own HTTP requests" in one_line(ask("drill", "machine", "node.toml", flag))
+@pytest.mark.parametrize(
+    "flag",
+    ["--no-sticky", "--method=PUT", "--send=a", "--fault=true", "--seconds=5", "--url=http://a"],
+)
+def test_the_scenario_machine_refuses_options_that_it_would_not_use(ask: Invoke, flag: str) -> None:
+    refusal = one_line(ask("drill", "machine", "node.toml", flag))
+    assert flag.partition("=")[0] in refusal.partition("leave out")[2]
 
 
 def test_udp_does_not_test_the_tcp_listener_at_the_same_port(

@@ -1,13 +1,10 @@
 """Members tell each other where they are, and remember that across a restart."""
 
-from dataclasses import replace
-
 import pytest
 from structlog.testing import capture_logs
 
 from meshlb.cluster.addresses.site_reports import SITE_TOPIC, SITES_FILE, SiteReports
 from meshlb.core.addresses.sites import NO_SITE, Site, SiteReport
-from meshlb.wire.versions import Feature, Versions
 from tests.fakes.data_dir import DAMAGES
 from tests.fakes.voting_mesh import VotingMesh
 
@@ -69,16 +66,6 @@ def test_a_site_that_must_refuse_visitors_keeps_nothing():
     mesh, reports = start(None, refuses=True, hears=TWO_SITES)
     mesh.silent_voters = ("b", "c")
     assert not reports.review(VOTERS, now=1.0).may_keep
-
-
-@pytest.mark.parametrize("name", ["c", "no-voter"])
-def test_an_older_member_switches_the_rules_off_even_after_a_restart(tmp_path, name):
-    mesh, reports = start(tmp_path, hears=TWO_SITES)
-    without_sites = Versions(lowest=2, highest=2, features=Feature.VALUES)
-    mesh.view[-1] = replace(mesh.view[-1], name=name, versions=without_sites)
-    assert not reports.review(VOTERS, now=1.0).may_keep
-    _, restarted = start(tmp_path, hears={})
-    assert not restarted.site.may_keep
 
 
 @pytest.mark.parametrize("damage", DAMAGES)

@@ -5,7 +5,6 @@ from meshlb.cluster.values.peers import ValuePeers
 from meshlb.core.consensus.events import MembersChanged, PeerConnected, PeerLost, PeerMessages
 from meshlb.model import MemberState, NodeName
 from meshlb.wire.values import VotersState
-from meshlb.wire.versions import Dialect, Feature
 
 
 def member(name: str, state: MemberState = MemberState.ALIVE, *, is_witness: bool = False) -> Any:
@@ -24,10 +23,8 @@ def membership(*members: Any, quorate: bool = True) -> Any:
     )
 
 
-def link(name: str, *, knows_values: bool, features: Feature = Feature.VALUES) -> Any:
-    return SimpleNamespace(
-        name=NodeName(name), supports=lambda message: knows_values, dialect=Dialect(2, features)
-    )
+def link(name: str) -> Any:
+    return SimpleNamespace(name=NodeName(name))
 
 
 def test_each_membership_change_reaches_the_agreement_once() -> None:
@@ -56,24 +53,23 @@ def test_each_membership_change_reaches_the_agreement_once() -> None:
     assert [(each.may_found, each.has_majority) for each in told] == [(True, False), (False, True)]
 
 
-def test_a_member_of_a_release_without_values_is_no_peer_of_the_agreement() -> None:
+def test_the_agreement_learns_of_each_stream_that_opens_or_closes() -> None:
     told: list[Any] = []
     peers = ValuePeers(membership())
     peers.begin(told.append)
     told.clear()
-    for name, knows_values in (("old", False), ("new", True)):
-        peers.on_stream_opened(link(name, knows_values=knows_values))
-        peers.on_stream_closed(link(name, knows_values=knows_values))
-    assert told == [PeerConnected(NodeName("new"), True), PeerLost(NodeName("new"))]
+    peers.on_stream_opened(link("new"))
+    peers.on_stream_closed(link("new"))
+    assert told == [PeerConnected(NodeName("new")), PeerLost(NodeName("new"))]
 
 
 def test_value_messages_are_ignored_until_the_agreement_starts() -> None:
     peers, said = ValuePeers(membership()), (VotersState(0, 0, (), 1, is_whole=False),)
-    peers.on_stream_opened(link("lb-2", knows_values=True))
-    peers.on_messages(link("lb-2", knows_values=True), said)
+    peers.on_stream_opened(link("lb-2"))
+    peers.on_messages(link("lb-2"), said)
     told: list[Any] = []
     peers.begin(told.append)
-    peers.on_messages(link("lb-2", knows_values=True), said)
+    peers.on_messages(link("lb-2"), said)
     assert told[1:] == [PeerMessages(NodeName("lb-2"), said)]
 
 
@@ -89,15 +85,3 @@ def test_a_witness_begins_no_cluster_and_zones_count_once_all_are_known() -> Non
     zones["b"] = "west"
     peers.on_view_changed()
     assert told[-1].zones == zones
-
-
-def test_only_a_stream_with_the_feature_carries_packed_ballots() -> None:
-    told: list[Any] = []
-    peers = ValuePeers(membership())
-    peers.begin(told.append)
-    for features in (Feature.VALUES, Feature.VALUES | Feature.PACKED_BALLOTS):
-        peers.on_stream_opened(link("peer", knows_values=True, features=features))
-    assert [it.supports_packed_ballots for it in told if isinstance(it, PeerConnected)] == [
-        False,
-        True,
-    ]

@@ -382,7 +382,7 @@ async def test_a_node_that_lists_the_keys_of_its_peers_ignores_its_outdated_writ
             if isinstance(event, RangeRequested) and event.limit:
                 values.rounds.pending_listings[event.token](ListedKeys(None, {b"k": 0}))
 
-        monkeypatch.setattr(values, "receive", answer_as_with_a_full_disk)
+        monkeypatch.setattr(values.rounds, "receive", answer_as_with_a_full_disk)
         await commits.sync_keys(None, 10)
         assert await commits.existing(commits.keys(None, 10)) == [b"k"]
 
@@ -417,5 +417,5 @@ async def test_a_burst_of_changes_takes_several_rounds_and_loses_none(tmp_path: 
 async def test_changes_are_refused_while_too_many_bytes_wait_for_the_disk(tmp_path: Path) -> None:
     async with with_values(tmp_path) as (values, store):
         store.uncommitted_bytes = UNWRITTEN_BYTES_MAX + 1
-        values.end_round(0.0)
+        values.rounds.end_round(0.0)
         assert values.rounds.degraded == "the disk is too slow"

@@ -133,7 +133,7 @@ def test_no_address_is_handed_to_a_member_that_reaches_no_majority(is_cut_off, s
     report = SiteReport((X, Y), is_witness=False, is_cut_off=False)
     for second in range(2 + round(STABLE_AFTER_S)):
         sites.receive("b", report._replace(is_cut_off=is_cut_off))
-        site = sites.review(report, second, others=("b", "c"), live=("b", "c"), unsupporting=())
+        site = sites.review(report, second, others=("b", "c"), live=("b", "c"))
         member.receive("b", LeaseRequest(second, (1, 7), 2, (), (), (X, Y)), second)
         step = member.step(second, able=(X, Y), alive=EVERYBODY, voters=VOTERS, site=site)
         for voter in "ac":

@@ -7,7 +7,7 @@ CUT_OFF = HERE._replace(is_cut_off=True)
 
 
 def review(sites: Sites, own=HERE, now=0.0, *, others="bc", live="bc") -> Site:
-    return sites.review(own, now, others=others, live=live, unsupporting=())
+    return sites.review(own, now, others=others, live=live)
 
 
 def test_a_member_is_no_rival_while_it_reports_that_it_is_cut_off() -> None:

@@ -105,9 +105,9 @@ class ScriptedMember:
     def unfit(self, names: str) -> None:
         self.tell(FitnessChanged(_names(names)))
 
-    def meet(self, peer: NodeName, *, knows_abstention: bool = True, **differences: Any) -> None:
+    def meet(self, peer: NodeName, **differences: Any) -> None:
         """Open a new stream, on which the peer sends its state."""
-        self.tell(PeerConnected(peer, knows_abstention))
+        self.tell(PeerConnected(peer))
         self.hear(peer, state_of(peer, self._voters, **differences))
 
     def isolate(self) -> None:

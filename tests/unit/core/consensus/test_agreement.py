@@ -358,8 +358,7 @@ def test_a_write_waits_for_the_lease_of_a_silent_member_and_no_longer() -> None:
     assert sum(isinstance(message, Prepare) for message in cluster.sent) == 1
 
 
-@pytest.mark.parametrize("knows_packed", [False, True])
-def test_a_reconnected_member_has_all_keys_only_after_comparing_them(knows_packed: bool) -> None:
+def test_a_reconnected_member_has_all_keys_only_after_comparing_them() -> None:
     """Else FLUSHDB at a node that is back would leave sessions, and say that there are none."""
     pair = Pair()
     for number in range(1_000):
@@ -370,9 +369,7 @@ def test_a_reconnected_member_has_all_keys_only_after_comparing_them(knows_packe
     for name, other in ((A, B), (B, A)):
         pair.tell(name, PeerLost(other))
     told = {
-        name: pair.members[name].receive(
-            PeerConnected(other, supports_packed_ballots=knows_packed), pair.now
-        )
+        name: pair.members[name].receive(PeerConnected(other), pair.now)
         for name, other in ((A, B), (B, A))
     }
     assert not member.has_all_keys
@@ -380,7 +377,7 @@ def test_a_reconnected_member_has_all_keys_only_after_comparing_them(knows_packe
     for name, effects in told.items():
         pair.carry(name, effects)
     assert member.has_all_keys, "it is not ready meanwhile, so it must not pause between ranges"
-    assert {bool(it.packed) for it in pair.sent if isinstance(it, RecordsPull)} == {knows_packed}
+    assert {bool(it.packed) for it in pair.sent if isinstance(it, RecordsPull)} == {True}
 
 
 def test_a_member_says_what_it_lacks_before_others_may_rely_on_it() -> None:
@@ -441,7 +438,6 @@ def saved_state(member: ScriptedMember) -> VoteState:
         ("ab", "strict", lambda it: None, False, False),
         ("ab", "available", lambda it: it.meet(D), False, False),
         ("ab", "available", lambda it: it.sees("ab", witnesses="b"), False, False),
-        ("ab", "available", lambda it: it.meet(B, knows_abstention=False), False, False),
     ],
 )
 def test_an_unfit_member_abstains_only_if_clients_gain(voters, mode, happens, if_slow, if_hung):
@@ -465,13 +461,13 @@ def test_a_member_knows_which_members_are_sick(member) -> None:
     assert (agreement.is_sick, agreement.abstainers) == (True, {A})
 
 
-def test_an_abstention_is_announced_once_to_each_stream_that_has_the_feature(member) -> None:
+def test_an_abstention_is_announced_once_to_each_stream(member) -> None:
     """E56 and E57."""
-    member.meet(C, knows_abstention=False)
+    member.tell(PeerLost(C))
     member.effects.clear()
     member.abstain()
     member.abstain("another reason")
-    member.tell(PeerConnected(D, supports_abstention=True))
+    member.tell(PeerConnected(D))
     assert member.sends(Abstention) == [Send(name, ABSTAINS, before_commit=True) for name in (B, D)]
     states = [(each.peer, each.message.flushed) for each in member.sends(VotersState)]
     assert states == [(B, NO_PROGRESS), (D, NO_PROGRESS)]
@@ -568,7 +564,7 @@ def test_a_delegated_write_ends_as_soon_as_its_delegate_is_lost(member, event) -
 
 @pytest.mark.parametrize("is_alone", [False, True])
 def test_a_member_is_alone_if_its_delegate_is(member, is_alone) -> None:
-    member.meet(C, knows_abstention=False)
+    member.hear(C, Abstention(abstains=True, takes_records=True))
     member.abstain()
     member.read()
     (fetch,) = member.sent(DelegateAsk)

@@ -136,6 +136,7 @@ def test_an_unhurried_member_requests_one_range_per_call() -> None:
 
 def test_a_hurried_pull_lists_no_more_keys_than_a_message_takes() -> None:
     member = CopyingVoter(range(2 * KEY_BALLOTS_PER_MESSAGE_MAX + 1))
+    copy(member, C, CopyingVoter(range(0)))  # Only a member that has caught up lists keys.
     member.copying.pull_next([B], 0.0)
     member.copying.receive(B, member.copying.answer(sent_pull(member)), 0.0, is_urgent=True)
     assert len(sent_pull(member).known) == KEY_BALLOTS_PER_MESSAGE_MAX
@@ -178,7 +179,6 @@ def test_a_long_comparison_stays_with_a_late_voter(
 
 def copy_packed(to: CopyingVoter, source: CopyingVoter) -> list[RoundTrip]:
     """Compare with packed ballots, and pass each message through the codec."""
-    to.copying.on_stream_changed(B, knows_packed=True)
     to.copying.pull_next([B], 0.0)
     trips = []
     while pulls := to.asks():
@@ -248,7 +248,7 @@ def test_many_bare_promises_do_not_hide_a_value_behind_them() -> None:
 
 @pytest.mark.parametrize(
     "reset",
-    [Copying.restart, lambda copying: copying.on_stream_changed(B, knows_packed=False)],
+    [Copying.restart, lambda copying: copying.restart_with(B)],
     ids=["new list", "new stream"],
 )
 def test_a_new_list_or_stream_starts_the_comparison_over(reset) -> None:
@@ -268,21 +268,15 @@ def test_a_new_list_or_stream_starts_the_comparison_over(reset) -> None:
     assert [(peer, pull.after) for peer, pull in member.asks()] == [(B, None)]
 
 
-@pytest.mark.parametrize(
-    ("knows_packed", "is_whole", "is_packed"),
-    [(True, False, True), (False, False, False), (True, True, False)],
-)
-def test_ballots_are_packed_on_a_stream_with_the_feature_until_the_member_is_whole(
-    knows_packed: bool, is_whole: bool, is_packed: bool
-) -> None:
+@pytest.mark.parametrize("is_whole", [False, True])
+def test_ballots_are_packed_until_the_member_is_whole(is_whole: bool) -> None:
     member = CopyingVoter(range(2))
     if is_whole:
         copy(member, C, CopyingVoter(range(0)))
-    member.copying.on_stream_changed(B, knows_packed=True)
-    member.copying.on_stream_changed(B, knows_packed=knows_packed)
+    member.copying.restart_with(B)
     member.copying.pull_next([B], 0.0)
     pull = sent_pull(member)
-    assert bool(pull.packed) is is_packed
+    assert bool(pull.packed) is not is_whole
     answer = CopyingVoter(range(3)).copying.answer(pull)
     assert [record.key for record in answer.records] == [key_of(2)]
 

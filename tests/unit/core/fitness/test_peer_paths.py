@@ -8,7 +8,6 @@ from meshlb.core.fitness.checks import Check
 from meshlb.core.fitness.peer_paths import SMALL_PINGS, TESTS_MAX, PeerPathSensor, PingTransport
 from meshlb.core.membership.timings import LAN
 from meshlb.model import Address
-from meshlb.wire.versions import NO_FEATURES, Versions
 from tests.fakes.mesh import a_member
 
 PEERS = {f"n{number}": a_member(f"n{number}") for number in range(127)}
@@ -39,14 +38,6 @@ def test_a_healthy_node_among_128_stops_testing_members_that_are_known_to_be_sic
     assert [each.member for each in sensor.readings()] == ["n1", "n2"]
     sensor.leave_to_others({"n1"})
     assert [each.member for each in sensor.readings()] == ["n2"]
-
-
-def test_an_older_member_gets_no_large_ping() -> None:
-    sensor = PeerPathSensor("me", LAN, lambda member: False)
-    sensor.set_peers({"n1": replace(PEERS["n1"], versions=Versions(2, 2, NO_FEATURES))})
-    sensor.on_ping_sent("n1", PingTransport.DATAGRAM, 1, 0.0)
-    ways = {way for _, way, _ in sensor.next_round(lambda peer: True, 1.0)}
-    assert ways == {PingTransport.DATAGRAM, PingTransport.STREAM}
 
 
 @pytest.mark.parametrize("has_moved", [False, True])

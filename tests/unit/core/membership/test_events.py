@@ -6,14 +6,10 @@ from dataclasses import replace
 import pytest
 
 from meshlb.core.membership.events import ViewChanged
-from meshlb.wire.versions import OUR_VERSIONS, Feature
 from tests.fakes.swim import DEAD, member
 
 A, B, C, D = (member(name, synced=True) for name in "abcd")
 SICK_B = replace(B, term=1)
-OLD_C = replace(
-    C, versions=replace(OUR_VERSIONS, features=OUR_VERSIONS.features & ~Feature.RESIGNING)
-)
 
 
 def test_only_live_members_that_are_in_sync_form_the_other_side() -> None:
@@ -38,7 +34,6 @@ def test_the_view_id_has_the_term_of_the_excused_and_the_even_terms_of_owners() 
         pytest.param([C], "abc", "b", None, id="the others are a majority"),
         pytest.param([C], "abcd", None, None, id="they are half of the voters"),
         pytest.param([C, member("d")], "abcd", None, None, id="a voter is not in sync"),
-        pytest.param([OLD_C], "abc", None, None, id="one lacks the feature"),
         pytest.param([], "a", None, "b", id="one owner would remain"),
     ],
 )

@@ -12,7 +12,7 @@ from meshlb.core.pins.pin import Proposal, record_from_pin
 from meshlb.core.pins.slots import EXCUSED_WAIT_S_MAX
 from meshlb.model import KeySource
 from meshlb.wire.messages import Delta, PullChunk, Rank, ReplicateAnswer, Verdict, ViewMarker
-from meshlb.wire.versions import OUR_VERSIONS, WITNESS_VERSIONS, Feature
+from meshlb.wire.versions import WITNESS_VERSIONS
 from tests.fakes.claims import (
     ME,
     B,
@@ -28,7 +28,6 @@ from tests.fakes.pins import a_pin
 from tests.fakes.swim import DEAD, member
 
 SICK = {"term": 1}
-OLD = {"versions": replace(OUR_VERSIONS, features=OUR_VERSIONS.features & ~Feature.RESIGNING)}
 VOTES_ONLY = {"versions": WITNESS_VERSIONS, "synced": False}
 GONE = {"state": DEAD}
 
@@ -47,15 +46,12 @@ def view(*changes):
         (({}, SICK, {}), "ac", None),
         (({}, {"term": 2}, {}), "abc", None),
         (({}, SICK, SICK, {}, {}), "acde", None),
-        (({}, SICK, OLD), "abc", None),
-        (({}, SICK, {}, OLD | GONE, {}), "ace", None),
         (({}, SICK, {}, GONE, GONE), "abc", None),
         (({}, SICK, {}, GONE, VOTES_ONLY), "ac", None),
         (({}, SICK), "ab", "b"),
         (({}, SICK, VOTES_ONLY), "ab", "b"),
         (({}, SICK, GONE), "ab", "b"),
         ((SICK, SICK), "ab", None),
-        ((OLD, SICK), "ab", None),
     ],
 )
 def test_one_member_is_excused_if_two_owners_and_a_majority_remain(changes, owners, resigned_owner):
@@ -63,9 +59,8 @@ def test_one_member_is_excused_if_two_owners_and_a_majority_remain(changes, owne
     assert ("".join(found.owners), found.resigned_owner) == (owners, resigned_owner)
 
 
-def test_each_term_has_its_own_view_id_unless_an_older_release_has_to_compute_it():
+def test_each_term_has_its_own_view_id():
     assert len({view({}, {"term": term}, {}).view_id for term in range(5)}) == 5
-    assert {view({}, {"term": t}, OLD).view_id for t in range(5)} == {view({}, {}, {}).view_id}
 
 
 def excusing_c():

@@ -41,7 +41,7 @@ class Pool:
         }
         self.chooser = BackendChooser(
             name,
-            rules=[self.names.applied_to(rule, merges=merges) for rule in rules],
+            rules=[self.names.applied_to(rule) if merges else rule for rule in rules],
             backends=self.backends,
             policy=policy_named(balance),
             table=table,
@@ -87,8 +87,8 @@ def test_equal_names_have_one_key_and_inherit_any_earlier_pin(name):
 def test_the_first_rule_and_those_without_names_of_rooms_stay_as_they_are():
     kept = replace(CASELESS, is_shared=False), KeyRule(StickyBy.SOURCE_IP, "", 60, is_shared=True)
     names = RoomNames([*kept, QUERY, PATH])
-    assert all(names.applied_to(rule, merges=True) is rule for rule in (*kept, QUERY))
-    assert names.applied_to(PATH, merges=True).label != PATH.label
+    assert all(names.applied_to(rule) is rule for rule in (*kept, QUERY))
+    assert names.applied_to(PATH).label != PATH.label
 
 
 def test_a_room_keeps_its_backend_when_a_reload_adds_removes_or_reorders_rules():
