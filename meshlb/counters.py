@@ -204,7 +204,7 @@ class ProxyCounters:
     """The counters of the data plane of one process."""
 
     pins_hit: int = 0
-    """Routing decisions that followed a session's existing pin (its binding to a backend)."""
+    """Routing decisions that followed a session's existing pin."""
     pins_new: int = 0
     relayed_up_bytes: int = 0
     relayed_down_bytes: int = 0

@@ -158,7 +158,7 @@ class StreamAction(enum.StrEnum):
 
 
 class KeySource(enum.StrEnum):
-    """Where a session key was read from, as recorded in its pin (stick-table entry).
+    """Where a session key was read from, as recorded in its pin.
 
     The store numbers the members in this order, so only append new ones.
     """

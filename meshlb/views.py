@@ -100,8 +100,8 @@ class AddressSpreadView(KeepsJson):
     """How long one move may take."""
 
 
-# A pin is a stick-table entry. When a network partition ends, the sides merge their pins, and a
-# session that had a different backend on each side moves.
+# When a network partition ends, the sides merge their pins, and a session that had a different
+# backend on each side moves.
 @dataclass(frozen=True, slots=True, kw_only=True)
 class MoveView:
     """A pin that moved when a partition healed."""
@@ -1053,7 +1053,6 @@ class ClusterTrafficView:
     """The nodes whose figures begin later than those of others, and when."""
 
 
-# A pin is a stick-table entry, which binds a session key to a backend.
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PinView:
     """A live pin of this node's replica."""
@@ -1089,7 +1088,6 @@ RANK_OF_COOKIES = "cookie"
 """The `rank` in the explanation of a load-balancer cookie whose pin the node does not have."""
 
 
-# A room is a session whose key many clients share, such as a document that they edit together.
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RoomView:
     """The WebSockets, streams and TCP connections that share a session key."""

@@ -66,7 +66,7 @@ class ChangeQuery(NamedTuple):
     forgotten: str = ""
     """The member that `meshlb forget` has removed, and which has to show as left; or empty."""
     unpinned: tuple[SessionKey, ...] = ()
-    """The session key whose pin (stick-table entry) has been removed; there is at most one."""
+    """The session key whose pin has been removed; there is at most one."""
     epoch: int = 0
     """The epoch (version) of the removed pin. A pin with a higher one was made afterwards."""
 
@@ -136,7 +136,7 @@ class Confirmations:
         self._serving = serving
         self._reloader = reloader
         self._addresses = addresses
-        """The node's floating addresses (virtual IPs); their `is_away` says that it is drained."""
+        """The node's floating addresses; their `is_away` says that it is drained."""
         # An `Inquiry` sends a query to all nodes, each of which answers with the given method.
         # These two also work in a lockdown, while stolen cluster secrets are being replaced.
         self._change_inquiry = Inquiry(

@@ -38,7 +38,7 @@ class AdminParts:
         readiness: says why the node is not ready for clients, if it is not.
         serving: the node's listeners and pools, and its workers.
         stores: what a backup reads, and a restore writes.
-        addresses: the floating addresses (virtual IPs).
+        addresses: the floating addresses.
         member_releases: the release that each member runs.
         member_upgrades: asks other members to check or begin their upgrades.
         upgrade: starts the process that takes this node over.
@@ -86,8 +86,7 @@ class AdminParts:
             store,
             monitor.pools.usage.survey,
             clock_ahead_s,
-            # How long a backend may still save the rooms (sessions that many clients share) that
-            # have left it.
+            # How long a backend may still save the rooms that have left it.
             serving.rooms.waits.remaining_wait_s,
         )
         self.find_routes = partial(routes_at_open_listeners, mesh, store, serving)

@@ -12,7 +12,7 @@ All effects of the membership go through `_perform`. A bug under `fatal` stops t
 
 The view is this node's list of members and their states. A link, or stream, is the TCP connection
 to a peer. A seed is an address at which to look for members. A node is in sync once it has the
-whole stick table. A witness is a member that only votes.
+whole stick table.
 
 Spec: protocol/spec/membership.md, protocol/spec/replication.md.
 """

@@ -107,8 +107,6 @@ OPTIONS_COPIED_TO_WITNESS: Final = (
     "on_sickness",
 )
 """The options of `[cluster]` that a witness copies from a member, in addition to `join`.
-
-A witness is a member that votes, but serves no clients.
 """
 
 NAMED_TABLE_CLASSES: Final = (ListenerSettings, BackendSettings, AdminTokenSettings)
@@ -340,8 +338,8 @@ def _format_value(name: str, value: Any) -> str:
 def may_be_absent(address: Address, old: Settings, new: Settings) -> bool:
     """Return whether a reload may bind `address` even if the machine does not have its IP now.
 
-    That is so for a floating address (a virtual IP that moves between nodes), and for an IP that
-    the old settings already bind as a permanent one. Any other absent address is probably a typo.
+    That is so for a floating address, and for an IP that the old settings already bind as a
+    permanent one. Any other absent address is probably a typo.
     """
     return new.is_floating(address) or any(
         bound.host == address.host and not old.is_floating(bound) for bound, _ in binds_of(old)

@@ -237,8 +237,7 @@ def _describe_key_source(rule: Document) -> str:
 def _describe_key_options(rule: Document) -> str:
     """Describe the options that affect a rule's keys, such as ` (shared)`.
 
-    Two rules can use the same pins (the stick table's entries, which bind sessions to backends)
-    only if these options are equal.
+    Two rules can use the same pins only if these options are equal.
     """
     options = [option for option in ("shared", "ignore_case") if rule.get(option)]
     for option, address_bits in (("ipv4_prefix", 32), ("ipv6_prefix", 128)):
@@ -1136,7 +1135,7 @@ def _check_http2_pools(document: Document) -> Iterator[str]:
 
 
 def _witness_has_no_clients(document: Document) -> Iterator[str]:
-    """Check that a witness, which is a member that only votes, has no ports for clients."""
+    """Check that a witness has no ports for clients."""
     if _as_table(document.get("cluster")).get("witness") is not True:
         return
     for option_path in ("listener", "redis", "dns", "cluster.addresses"):

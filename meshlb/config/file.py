@@ -264,7 +264,7 @@ def _compares_tables(settings: Settings) -> bool:
     Kubernetes pods do not: they get their files from one template, and differ for as long as a
     rolling update takes.
     """
-    # A witness is a member that only votes. `[kubernetes]` without `api` means running in a pod.
+    # `[kubernetes]` without `api` means running in a pod.
     is_pod = settings.kubernetes is not None and settings.kubernetes.api is None
     return settings.cluster is not None and not settings.cluster.witness and not is_pod
 

@@ -103,7 +103,6 @@ async def run(
     try_to_copy_program(kept_program.begin)
     freeze_gc()
     handoff = NodeHandoff.from_environment()  # None unless an upgrade has started this process.
-    # A witness is a member that only votes.
     if handoff is not None or (settings.cluster and settings.cluster.witness):
         # No client waits for this process, so there is no need to put off the copying.
         try_to_copy_program(kept_program.complete)

@@ -59,9 +59,9 @@ async def serve_operators(node: Node, on_ready: Callable[[AdminParts], None] | N
 
     `on_ready` is called once both clients and the API are served.
 
-    A witness (a member that only votes) should stay small, so at first it imports only the
-    monitoring's rules. It loads the monitoring when a rule finds a problem, and both the monitoring
-    and the API at the first request.
+    A witness should stay small, so at first it imports only the monitoring's rules. It loads the
+    monitoring when a rule finds a problem, and both the monitoring and the API at the first
+    request.
     """
     is_witness = node.settings.cluster is not None and node.settings.cluster.witness
     with trio.move_on_after(IMPORT_DELAY_S_MAX):

@@ -3,9 +3,8 @@
 This is the only place where the proxy (`Serving`) and the cluster (`Mesh`) meet.
 
 Replicated values are the key-value pairs on which a majority of the voters agrees: Redis data,
-certificates and the pushed configuration. A witness is a member that votes, but serves no clients.
-A push applies one configuration file on all nodes. A claim asks the cluster to agree on a pin. A
-floating address is a virtual IP.
+certificates and the pushed configuration. A push applies one configuration file on all nodes. A
+claim asks the cluster to agree on a pin.
 
 `Contained`, `run_once` and `keep_running` log an exception as a bug in the named part, so that the
 rest of the node keeps running; `keep_running` also restarts that part.
@@ -518,7 +517,9 @@ class Node:
             floating=self.addresses,
             absent_addresses=lambda: self.absent_addresses.hosts(),
             text_records=self.certificates.text_records,
-            refuses_redis=lambda: self.values is not None and self.values.shared.rounds.turns_clients_away,
+            refuses_redis=lambda: (
+                self.values is not None and self.values.shared.rounds.turns_clients_away
+            ),
             why_closed=lambda: why_closed(self.mesh, self.serving),
             why_degraded=lambda: self.readiness.why_lacking_values() or self.readiness.why_unfit(),
         )

@@ -204,8 +204,8 @@ WORDINGS: Final = {
 }
 """The wording of each known event, by its log message.
 
-A pin is an entry of the stick table, and a push is a configuration sent to all nodes. Duties are
-work that a degraded member leaves to others, such as holding floating addresses.
+A push is a configuration sent to all nodes. Duties are work that a degraded member leaves to
+others, such as holding floating addresses.
 """
 
 SUBJECT_BY_KEYWORD: Final = {

@@ -75,7 +75,7 @@ class Monitor:
     member_details: MemberDetails
     """Asks the other members for their load and condition."""
     rooms: RoomSurvey
-    """The query for where the clients of a room (a shared session key) are connected."""
+    """The query for where the clients of a room are connected."""
     event_survey: EventSurvey
     """The query for the events of all members."""
     sessions: SessionStatistics

@@ -241,7 +241,7 @@ def _state_reason(pool: Pool, backend: Backend) -> str:
 def _sticky_fields(pool: Pool) -> dict[str, Any]:
     """Return the fields of a `PoolView` that describe the pool's sticky rules."""
     return {
-        "has_rooms": pool.has_rooms,  # A room is a session whose key many clients share.
+        "has_rooms": pool.has_rooms,
         "fails_over": all(rule.fails_over for rule in pool.rules),
         "cookie_ttl_s": next((r.ttl_s for r in pool.rules if r.by is StickyBy.COOKIE), None),
     }

@@ -28,7 +28,7 @@ def split_views(mesh: Mesh, store: LmdbPins, plane: DataPlane) -> dict[PoolWeigh
     overrides = plane.splits.overrides
     routes = _routes_of_splits(plane.settings) if splits else {}
 
-    pins = Counter[PoolName]()  # The number of stick-table entries of each pool.
+    pins = Counter[PoolName]()  # The number of pins of each pool.
     for (pool, backend), count in store.counts().items() if splits else ():
         # A session pinned to an endpoint (one address of a backend) has a pin to the backend too.
         pins[pool] += 0 if is_endpoint(backend) else count

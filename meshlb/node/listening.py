@@ -7,9 +7,9 @@ addresses overlap, the new socket shares the port with that of the previous proc
 if the upgrade fails.
 
 A machine may get addresses late: by DHCP, from a VPN, when an interface gets its link, or after
-IPv6 duplicate address detection. Such an absent address is bound anyway, like a floating address (a
-virtual IP), so the kernel serves it once it appears. An upgrade refuses an absent address only if
-it is new, as it is then probably mistyped.
+IPv6 duplicate address detection. Such an absent address is bound anyway, like a floating address,
+so the kernel serves it once it appears. An upgrade refuses an absent address only if it is new, as
+it is then probably mistyped.
 """
 
 import math

@@ -120,9 +120,9 @@ class Readiness(ServingFacts):
             # No tie has been decided yet. One side has to lose anyway, so any failure is enough.
             return bool(failing_checks)
 
-        # Deciding a tie again loses pins (stick-table entries), so a brief failure, such as the
-        # restart of a network, must not cause that. It takes a failure that is diagnosed for this
-        # node alone, and that makes it give up duties (`costs`).
+        # Deciding a tie again loses pins, so a brief failure, such as the restart of a network,
+        # must not cause that. It takes a failure that is diagnosed for this node alone, and that
+        # makes it give up duties (`costs`).
         diagnosed_checks = {
             diagnosis.check
             for diagnosis in fitness.diagnoses()

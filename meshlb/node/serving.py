@@ -5,8 +5,7 @@ The rest of the node calls `Serving` and its parts, and need not know whether th
 counters. Its attributes are the other components that act on all processes.
 
 After a hot upgrade, earlier processes may linger to serve the connections that could not move. A
-room is a session whose key many clients share, all of which must be at the same backend. A data
-plane is the part of a process that proxies traffic.
+data plane is the part of a process that proxies traffic.
 """
 
 import os

@@ -1,7 +1,7 @@
 """A file through which a process leaves some bytes to the next process in the same directory.
 
 A voting member of the cluster uses it to remember, across a restart, the leases on floating
-addresses (virtual IPs) that it has granted.
+addresses that it has granted.
 
 A process that starts reads and removes the previous file, and creates an empty one of its own. So
 nothing is read twice, and whatever the previous process writes too late goes to a deleted file. The

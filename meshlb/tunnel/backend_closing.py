@@ -1,7 +1,7 @@
 """Closes tunnels to a backend that their sessions have to leave, so that the clients reconnect.
 
-This happens when an operator drains a backend, when a pool is rebalanced, or when a room (a session
-that many clients share) moves to another backend; see `room_register`.
+This happens when an operator drains a backend, when a pool is rebalanced, or when a room moves to
+another backend; see `room_register`.
 
 A drain goes in steps. Each session key maps to a drain position from 0 to 65,535, so
 `close(web1, 16_384)` closes about a quarter of web1's tunnels. Such a command expires unless it is

@@ -241,7 +241,7 @@ class TunnelPlan:
         self.backend.outage.end()
 
     def renew(self, key: SessionKey) -> None:
-        """Keep the pins (stick-table entries) of a tunnel's session alive."""
+        """Keep the pins of a tunnel's session alive."""
         params = self.params
         self.owner.registry.renew_in_advance(
             key, params.backend.pool, params.rule_label, params.ttl_s

@@ -1,9 +1,8 @@
 """Tracks which connections of one process belong to which room, and at which backend they are.
 
-A room is a session key that many clients share, such as the id of a chat. When its pin moves, its
-connections have to be found without looking at all others. So each process groups them by
-`RoomBackend` (room and backend), and reports their numbers to the node's main process, which
-compares them with the pins (`node.sessions.rooms`).
+When a room's pin moves, its connections have to be found without looking at all others. So each
+process groups them by `RoomBackend` (room and backend), and reports their numbers to the node's
+main process, which compares them with the pins (`node.sessions.rooms`).
 
 For sticky rules with the option `shared`, the register has all tunnels, streams and unanswered
 requests. For other rules it has only the tunnels that `room_census` has found at another backend

@@ -479,7 +479,7 @@ class TunnelParams:
     backend: Backend
     """The backend, which counts the tunnels as its connections."""
     ttl_s: float
-    """The idle lifetime of the session's pins (stick-table entries)."""
+    """The idle lifetime of the session's pins."""
     renew_every_s: float
     """How often a tunnel renews its pin."""
     idle_s: float

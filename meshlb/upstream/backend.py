@@ -703,7 +703,7 @@ class Endpoint(Backend):
     Attributes:
         since_ms: the wall-clock time at which the name got this address; 0 if the name already had
             it at the node's very first look-up.
-        code: the short form of `ip` by which pins (stick-table entries) name this endpoint.
+        code: the short form of `ip` by which pins name this endpoint.
     """
 
     __slots__ = ("code", "ip", "since_ms")

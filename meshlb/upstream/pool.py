@@ -8,9 +8,8 @@ A reload takes two steps, so that it can still fail: the constructor leaves the 
 and `replace` puts the new one in use. Only the pool in use has its balancer notified when a
 backend changes, so `Balancer.is_notified_of_changes` also tells whether a pool is in use.
 
-A room is a session whose key many clients share, such as a document. The option `old_proxy`
-describes a proxy that meshlb replaces, so that the sessions from that proxy can stay at their
-backends.
+The option `old_proxy` describes a proxy that meshlb replaces, so that the sessions from that proxy
+can stay at their backends.
 """
 
 import itertools

@@ -94,7 +94,7 @@ class SessionMeter:
 
     def count(self, decision: Decision[Backend]) -> None:
         """Count a new `decision`, unless no backend is available; see `count_session` in C."""
-        # A proposal is a pin (stick-table entry) that the cluster has yet to agree on.
+        # A proposal is a pin that the cluster has yet to agree on.
         if decision.backend is None and decision.proposal is None:
             return
         if decision.key is None:

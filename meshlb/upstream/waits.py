@@ -7,7 +7,7 @@ class Wait(enum.IntEnum):
     """What a request waits for."""
 
     PIN = 0
-    """The cluster's agreement on the pin (stick-table entry) of the request's session."""
+    """The cluster's agreement on the pin of the request's session."""
     QUEUE = 1
     """A free connection slot at a backend that is at `max_connections`."""
     CONNECTION = 2
@@ -19,8 +19,8 @@ class Waits:
 
     Attributes:
         durations_s: the total duration of the finished waits of each kind, indexed by `Wait`.
-        at_old_backends_s: the time that the request has spent at backends from which its room (a
-            session that many clients share) has since moved away.
+        at_old_backends_s: the time that the request has spent at backends from which its room has
+            since moved away.
     """
 
     __slots__ = ("_current", "_since", "at_old_backends_s", "durations_s")

@@ -7,9 +7,9 @@ During a rolling upgrade, a node must send only what its peer understands. So th
 Every peer that is admitted has all features up to `REQUIRED_FEATURE`, except the roles WITNESS and
 TIES. They are still announced, because `OLDEST_RELEASE` checks for them.
 
-A replicated value, such as a Redis key, is agreed on by Paxos among the voters. A witness is a
-member that only votes. An override is a state or setting that an operator changes at run time. A
-push gives all members the same configuration file.
+A replicated value, such as a Redis key, is agreed on by Paxos among the voters. An override is a
+state or setting that an operator changes at run time. A push gives all members the same
+configuration file.
 
 Spec: protocol/spec/messages.md, "Versions and features".
 """
@@ -74,7 +74,7 @@ class Feature(enum.IntFlag):
     ROTATION = 16777216
     """This member follows the rotations of admin tokens, the Redis password and the CA."""
     ROOMS = 1073741824
-    """This member reports its connections in rooms (sessions that clients share) on request."""
+    """This member reports its connections in rooms on request."""
     PACKED_BALLOTS = 2147483648
     """This member answers a RecordsPull (a request for newer values) whose ballots are packed."""
     ROOM_NAMES = 536870912

@@ -86,8 +86,7 @@ def apply_notice(plane: DataPlane, notice: Notice) -> None:
         case KeepConnections():
             address_draining.keep_connections(plane)
         case CloseRooms(room_backends):
-            # A room is a session that many clients share; these rooms no longer belong at these
-            # backends.
+            # These rooms no longer belong at these backends.
             plane.room_connections.close_rooms(room_backends)
         case CloseSurplusTunnels(tunnel_count, kind):
             plane.surplus_closing.close(tunnel_count, ConnectionKind(kind))

@@ -181,10 +181,7 @@ class KeepConnections(NamedTuple):
 
 
 class CloseRooms(NamedTuple):
-    """A command to close the connections of rooms whose pins have moved to another backend.
-
-    A room is a session whose key many clients share, such as a document.
-    """
+    """A command to close the connections of rooms whose pins have moved to another backend."""
 
     places: tuple[RoomBackend, ...]
     """Each room, with the backend at which its connections are to be closed."""

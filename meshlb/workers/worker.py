@@ -19,11 +19,10 @@ The main process sends these messages; the worker's answers are indented:
     end of file   the main process is gone, and the worker ends at once
 
 Backend states, settings and secrets come from the main process. Claims (requests to agree on a
-stick-table entry), failed connections and counters go to the main process. Only the main process
-handles signals, as a terminal sends them to all processes.
+pin), failed connections and counters go to the main process. Only the main process handles signals,
+as a terminal sends them to all processes.
 
-A data plane is the part of a process that proxies traffic. A room is a session that many clients
-share.
+A data plane is the part of a process that proxies traffic.
 """
 
 import os

@@ -6,9 +6,8 @@ other, such as 0 to 0.1 and then 0.1 to 0.2. The pins in that range get other ba
 nodes close the tunnels up to its end, so a session's pin and tunnels move together. No node
 remembers the progress, or continues without the command.
 
-A room is a session that many clients share, such as a document. It moves only after its write
-requests have finished, or after a time limit. A tunnel is a connection that is only relayed, such
-as a WebSocket.
+A room moves only after its write requests have finished, or after a time limit. A tunnel is a
+connection that is only relayed, such as a WebSocket.
 """
 
 import math

@@ -1,7 +1,6 @@
 """Moves pins to other backends for an operator, as a drain and the rebalance of a pool do.
 
-A pin is the stick table's entry for a session. It moves by a claim, which is a request that the
-cluster agree on the session's backend.
+A pin moves by a claim, which is a request that the cluster agree on the session's backend.
 """
 
 from collections.abc import Callable, Sequence
@@ -24,8 +23,8 @@ CONCURRENT_CLAIMS_MAX: Final = 32
 """The most pins that move at a time, so that the claims of clients do not queue behind them."""
 
 ROOM_WRITES_S_MAX: Final = 10.0
-"""How long a move waits for the write requests of rooms (sessions that many clients share) to
-finish, unless the option `finish_time` is shorter.
+"""How long a move waits for the write requests of rooms to finish, unless the option `finish_time`
+is shorter.
 """
 
 ROOM_WRITES_POLL_S: Final = 0.25

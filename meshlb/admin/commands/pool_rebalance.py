@@ -67,7 +67,7 @@ class PoolRebalance:
         issued_count = 0
         async with aclosing(self._live_pins(pool, None)) as pins:
             async for key, pin in pins:
-                # Count only the pins (stick-table entries) whose id no backend can have issued.
+                # Count only the pins whose id no backend can have issued.
                 if not issued_ids.may_include(pin, self._mesh.clock.now()):
                     sessions[pin.backend] += 1
                     sessions_by_hash[pin.backend, backend_by_hash(key)] += 1
@@ -166,8 +166,7 @@ class PoolRebalance:
     ) -> int:
         """Move `pins` to their `targets`, and return how many have moved.
 
-        A room (a session that many clients share) with a write request in progress is skipped and
-        tried again, until `deadline`.
+        A room with a write request in progress is skipped and tried again, until `deadline`.
         """
 
         def redirect(pin: Proposal) -> Proposal:

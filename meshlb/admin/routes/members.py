@@ -52,8 +52,7 @@ async def _forget(call: Call) -> dict[Literal["forgotten"], str]:
     mesh = call.mesh
     name = NodeName(call.path["member"])
     states = {member.name: member.state for member in mesh.members()}
-    # A voter (a member that counts towards the majority) is remembered across restarts, so it may
-    # be missing from the members.
+    # A voter is remembered across restarts, so it may be missing from the members.
     if name not in states and name not in mesh.membership.voters:
         raise AdminError(404, "unknown_member", f"there is no member {name!r}")
     if not mesh.forget(name):

@@ -197,8 +197,8 @@ async def _set_own_state(call: Call) -> dict[Literal["state"], str]:
     if requested not in SETTABLE_NODE_STATES:
         raise bad_request('`state` must be one of "up", "draining"')
 
-    # A drained node gives its floating addresses (virtual IPs) to other nodes. Its readiness and
-    # the name server follow the same flag, `is_away`.
+    # A drained node gives its floating addresses to other nodes. Its readiness and the name server
+    # follow the same flag, `is_away`.
     if requested == "draining":
         if call.parts.addresses.is_upgrading:
             raise AdminError(409, "busy", "the node is being upgraded; repeat this in a moment")

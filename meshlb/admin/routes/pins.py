@@ -121,7 +121,6 @@ async def _explain(call: Call) -> Explanation:
     if await call.parts.move_reports.fetch_missing(session_key, explanation.epoch):
         explanation = call.parts.pins.explain(pool, key) or explanation
 
-    # A room is a session whose key many clients share.
     session_pool = call.serving.plane.pools.get(PoolName(explanation.pool))
     if session_pool is not None and session_pool.has_rooms:
         room = await call.parts.monitor.rooms.view(session_key)

@@ -68,8 +68,7 @@ async def _query_members(call: Call, upgrade_query: UpgradeQuery) -> MemberUpgra
     mesh = call.mesh
     reports = await parts.member_upgrades.ask(upgrade_query)
 
-    # A voter (a member that counts towards the majority) keeps this entry if it has left, or if
-    # this node has not seen it.
+    # A voter keeps this entry if it has left, or if this node has not seen it.
     voters = mesh.membership.voters
     views = {name: MemberUpgradeView(name=name, not_ready="it is away") for name in voters}
     for member in mesh.members():

@@ -121,8 +121,8 @@ def read_frames(file: IO[bytes], key: bytes) -> Iterator[tuple[bytes, bytes]]:
 def verify(file: IO[bytes], key: bytes) -> Counter[str]:
     """Read and check the whole backup, and raise `ArchiveError` if anything is wrong.
 
-    Return the numbers of its overrides (under the key "orders"), pins (stick-table entries),
-    values (Redis keys) and files.
+    Return the numbers of its overrides (under the key "orders"), pins, values (Redis keys) and
+    files.
     """
     counts = Counter(orders=0, pins=0, values=0)
     try:
@@ -188,8 +188,8 @@ def refuse_to_overwrite_config(path: Path, key: bytes) -> None:
 def refuse_to_overwrite_sessions(path: Path, key: bytes) -> None:
     """Raise an error unless the file at `path` is missing, empty, or a backup without sessions.
 
-    Call this if the new backup has no sessions: neither stick-table entries nor Redis data. A
-    cluster that has lost them all should not replace the backup that still has them.
+    Call this if the new backup has no sessions: neither pins nor Redis data. A cluster that has
+    lost them all should not replace the backup that still has them.
     """
     if not path.exists() or not path.stat().st_size:
         return

@@ -76,7 +76,7 @@ class DrillNode:
         """Whether the first poll has ended, with or without a response."""
         self._client = client
         self.lookup_limiter = trio.CapacityLimiter(CONCURRENT_LOOKUPS)
-        """Limits the concurrent look-ups of pins (stick-table entries) at this node."""
+        """Limits the concurrent look-ups of pins at this node."""
 
     async def ask(
         self, method: str, path: str, *, timeout_s: float = REQUEST_S_MAX, **arguments: Any
@@ -247,7 +247,7 @@ class DrillNodes:
     async def look_up_pins(
         self, *keys: str, include_cookies: bool = False
     ) -> list[ReportedPin] | None:
-        """Ask all nodes for the pins (stick-table entries) of a session's keys.
+        """Ask all nodes for the pins of a session's keys.
 
         Return the pin from each node that knows one. Return None if none was found, and for some
         pool and key no node has responded.

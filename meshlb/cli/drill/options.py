@@ -151,7 +151,7 @@ class DrillOptions:
     """The name of this traffic in a drill file."""
     pools: Sequence[str] = ()
     """The sessions' pool, or all pools between which their route splits its traffic. It is empty
-    for the Redis port, and for a forward proxy whose pins (stick-table entries) are not looked up.
+    for the Redis port, and for a forward proxy whose pins are not looked up.
     """
     backend_pool: str = ""
     """The pool of `backend`."""

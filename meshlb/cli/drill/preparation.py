@@ -88,9 +88,9 @@ def prepare_options(admin_clients: Sequence[AdminClient], flags: Mapping[str, An
             raise click.UsageError(
                 f"these {options.kind} have no pool: leave out --pool and BACKEND"
             )
-        # A forward proxy pins each client to one address of a destination's name, with a
-        # stick-table entry in the pseudo-pool `FORWARD_PROXY_POOL`. A backend's name in the
-        # response is better evidence than such a pin, and also works through a parent proxy.
+        # A forward proxy pins each client to one address of a destination's name, with a pin in the
+        # pseudo-pool `FORWARD_PROXY_POOL`. A backend's name in the response is better evidence than
+        # such a pin, and also works through a parent proxy.
         response_names_backend = options.backend_pattern or options.backend_header
         has_pins = (
             options.connect is not None

@@ -116,9 +116,8 @@ def run_all_checks(settings: Settings, config: Path, responses: NodeResponses) -
     yield from check_clock()
     yield from check_rotated_secret(settings, config, responses.keys)
 
-    # If the node has peers and all voters (the members that count towards the majority) are alive,
-    # an unreachable `join` address is just that of a former machine. `[""]` makes the test fail if
-    # no voters are known.
+    # If the node has peers and all voters are alive, an unreachable `join` address is just that of
+    # a former machine. `[""]` makes the test fail if no voters are known.
     alive = {member.name for member in responses.members if member.state == "alive"}
     are_all_voters_alive = alive.issuperset(responses.status.voters or [""])
     if len(alive) <= 1 or not are_all_voters_alive:

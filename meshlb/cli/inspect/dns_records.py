@@ -1,7 +1,7 @@
 """`meshlb doctor --site`: compares the DNS records of a site with the cluster's addresses.
 
 It reports records that lead to no serving node, and nodes to which no record leads. A node needs no
-record if it stands by for a floating address (a virtual IP) that has one.
+record if it stands by for a floating address that has one.
 
 A record may have an address that belongs to no node. That may be a leftover, or may lead to the
 nodes through NAT or a balancer, which often cannot be reached from the inside. The command cannot
@@ -186,7 +186,7 @@ class DnsRecordCheck:
 
 
 def _serves_clients(member: MemberView) -> bool:
-    """Return whether `member` is alive and not a witness, which only votes."""
+    """Return whether `member` is alive and not a witness."""
     return member.state == "alive" and not member.witness
 
 

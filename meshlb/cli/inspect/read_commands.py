@@ -151,7 +151,7 @@ def _describe_configuration(config: views.ConfigView) -> str:
 
 
 def _floating_address_rows(addresses: Mapping[str, views.FloatingAddressView]) -> dict[str, str]:
-    """Describe which node holds each floating address (virtual IP), and any trouble with it."""
+    """Describe which node holds each floating address, and any trouble with it."""
     return {
         f"address {address}": (f"at {view.holder}" if view.holder else "at no node")
         + (f" since {plain_text.format_time(view.since)}" if view.since else "")

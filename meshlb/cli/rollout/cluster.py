@@ -70,8 +70,8 @@ class RolloutCluster:
     def remainder(self, pool: str, backend: str) -> RemainderView:
         """Return the requests, tunnels and pins that the nodes still have at a backend.
 
-        Tunnels are relayed connections, such as WebSockets, and pins are stick-table entries.
-        Dead and ignored nodes do not keep the backend from counting as empty.
+        Tunnels are relayed connections, such as WebSockets. Dead and ignored nodes do not keep the
+        backend from counting as empty.
         """
         path = f"{backend_path(pool, backend)}/remainder"
         remainder = decode(RemainderView, self.send("GET", path))

@@ -202,7 +202,7 @@ class RollingDeployment:
         progress = self._progress
         backends = self._steering.backends()
         with_release = [other for other in (*progress.done, name) if other in backends]
-        # Pins are stick-table entries, and tunnels are relayed connections, such as WebSockets.
+        # Tunnels are relayed connections, such as WebSockets.
         if any(backends[other].pins or backends[other].cluster.tunnels for other in with_release):
             progress.plan = ""
             progress.current = ""

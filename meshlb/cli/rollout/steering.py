@@ -164,7 +164,7 @@ class PoolSteering:
         if override_state(self.checked_backend(name)) != "maintenance":
             drain_left_s = self.drain(name)
             remainder = self._until_empty(name, 0.0 if is_urgent else drain_left_s)
-            # `remainder` has what is still at the backend, such as pins (stick-table entries).
+            # `remainder` has what is still at the backend, such as pins.
             if not remainder.empty and (targets := self.targets(name)):
                 onto = self._fit_max_connections(
                     destination_weights(remainder.pins, targets, done), name, targets

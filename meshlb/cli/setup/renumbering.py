@@ -65,8 +65,8 @@ def renumber(folder: Path, pairs: Sequence[str]) -> None:
     has_new_address = {*changes.values()} & {*map(ip_address, _hosts(after))}
     if not has_new_address:
         # Renumbered members may not know this node's address, so it has to reload and find them.
-        # Only a witness (a member that only votes) is reloaded automatically: the file of any other
-        # node may hold edits that are meant for a later push.
+        # Only a witness is reloaded automatically: the file of any other node may hold edits that
+        # are meant for a later push.
         if after.cluster and after.cluster.witness and has_systemd_unit(config):
             # If the reload fails, the node runs on as before, and its log has been shown.
             with suppress(NodeRefusedError):

@@ -62,7 +62,7 @@ class TheftCode(NamedTuple):
     """The number of the last push that the first machine has applied; a later one may be the
     thief's.
 
-    It is None for a witness (a member that only votes) or a stopped node.
+    It is None for a witness or a stopped node.
     """
 
     def __str__(self) -> str:

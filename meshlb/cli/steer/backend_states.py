@@ -28,7 +28,7 @@ NODE_STATE_TIMEOUT_S: Final = 3_660.0
 """The time-out for draining a node.
 
 It is long because the node gives its clients up to `shutdown_timeout` before its floating addresses
-(virtual IPs) move to other nodes.
+move to other nodes.
 """
 
 DEFAULT_FINISH_S: Final = 60.0
@@ -392,8 +392,8 @@ def _warn_of_side_effects(
         if pool.name not in _pools_of(backend_keys):
             continue
         warn_if_no_backend_accepts(client, pool.name)
-        # A client that has made only one request has a sticky cookie, but no pin (stick-table
-        # entry) yet. So the pin count understates who may come back.
+        # A client that has made only one request has a sticky cookie, but no pin yet. So the pin
+        # count understates who may come back.
         if is_draining and (ttl_s := pool.cookie_ttl_s):
             plain_text.print_line(
                 "pins do not include clients that have made only one request; those may return"

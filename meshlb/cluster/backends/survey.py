@@ -40,12 +40,11 @@ class BackendUse(NamedTuple):
     waiting: int = 0
     """The number of requests that are queued for the backend."""
     pins: int = 0
-    """The number of stick-table entries that point to the backend."""
+    """The number of pins that point to the backend."""
     doubt: str = ""
     """Why the node's real load may be higher than these numbers; empty if they are complete."""
     writing: tuple[int, ...] = ()
-    """The rooms (sessions that many clients share) with unanswered writes, each given as the
-    `position_of` its key.
+    """The rooms with unanswered writes, each given as the `position_of` its key.
     """
 
 

@@ -13,10 +13,10 @@ comparison, and `ComparisonServer` at its peer:
     client ──▶ server  BucketKeys: key and hash of each live record of a bucket that still differs
     client ◀── server  BucketPins: pins that the client lacks, and keys that the server lacks
 
-A record is a pin (stick-table entry), or the tombstone of a deleted one. The usual merge decides
-which of two pins wins. Pins that the server lacks go into the client's replication log, and so
-reach every member. Each step is bounded: a round of the member's loop reads about
-`RECORDS_PER_ROUND` records, and nothing is read for a peer whose send buffer is full.
+A record is a pin, or the tombstone of a deleted one. The usual merge decides which of two pins
+wins. Pins that the server lacks go into the client's replication log, and so reach every member.
+Each step is bounded: a round of the member's loop reads about `RECORDS_PER_ROUND` records, and
+nothing is read for a peer whose send buffer is full.
 
 All methods are called within a round of the member's loop. All times are table time, the clock by
 which pins expire (see `meshlb.core.pins.pin`).

@@ -1,4 +1,4 @@
-"""Records how pins (stick-table entries) have changed, so that operators can look that up.
+"""Records how pins have changed, so that operators can look that up.
 
 No routing decision uses this history. Except for its `MoveLog`, it is lost when the process ends.
 

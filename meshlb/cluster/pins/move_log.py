@@ -1,8 +1,8 @@
 """Remembers why sessions have moved, for `meshlb explain`.
 
-Only the node that moves a session knows the reason, and a pin (a stick-table entry) has no field
-for it. So that node describes each move, `meshlb.node.sessions.move_reports` gives the description
-to the other nodes, and every node saves its log on disk.
+Only the node that moves a session knows the reason, and a pin has no field for it. So that node
+describes each move, `meshlb.node.sessions.move_reports` gives the description to the other nodes,
+and every node saves its log on disk.
 
 Spec: protocol/spec/broadcast.md, B160.
 """

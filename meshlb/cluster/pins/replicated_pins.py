@@ -1,9 +1,8 @@
 """Runs the stick table's protocols in the member's loop: claims, replication and repair.
 
-A pin is a stick-table entry, and a claim asks the cluster to agree on the pin of a session key.
-The claim carries a proposal, the pin that this node suggests, to the key's primary, the member that
-decides. `ReplicatedPins` passes each message about pins to the part that handles it, and calls back
-when a claim has ended.
+A claim asks the cluster to agree on the pin of a session key. The claim carries a proposal, the pin
+that this node suggests, to the key's primary, the member that decides. `ReplicatedPins` passes each
+message about pins to the part that handles it, and calls back when a claim has ended.
 
 `claim_soon`, `on_event` and `on_frame` feed the `ClaimMachine`, which is the protocol without I/O,
 and collect its effects: messages to send, stored pins and ended claims. The effects are carried out

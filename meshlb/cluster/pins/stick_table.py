@@ -1,9 +1,8 @@
 """The stick table of a member as its proxy sees it, and the clock by which its pins expire.
 
-`MemberTable` looks pins (stick-table entries) up in the local replica. For a new pin it makes a
-claim: it asks the two members in charge of the key, its primary and its backup, to agree on a
-backend. A pin made without that agreement is provisional. With `mode = "strict"`, only agreed pins
-start or move a session:
+`MemberTable` looks pins up in the local replica. For a new pin it makes a claim: it asks the two
+members in charge of the key, its primary and its backup, to agree on a backend. A pin made without
+that agreement is provisional. With `mode = "strict"`, only agreed pins start or move a session:
 
 * a claim is refused if this node is in a minority;
 * a claim is refused if it ends in a pin that primary and backup have not agreed on;

@@ -69,8 +69,7 @@ class ValuePeers:
         view = MembersChanged(
             live=frozenset(reported_zones),
             founder_count=membership.cluster_size,
-            # The first voters may be chosen if there are none yet, but not by a witness, which
-            # is a member that serves no clients.
+            # The first voters may be chosen if there are none yet, but not by a witness.
             may_found=not (membership.voters or membership.me.is_witness)
             and membership.ownership.quorate,
             has_majority=membership.has_majority,

@@ -1,4 +1,4 @@
-"""Floating addresses (virtual IPs): which member holds which address, and for how long.
+"""Floating addresses: which member holds which address, and for how long.
 
 This package handles the leases of addresses that a majority of the voters grants to a member, and
 spreads the addresses over the members. `meshlb.net` configures an address on an interface, and

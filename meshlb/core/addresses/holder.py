@@ -1,10 +1,9 @@
-"""Acquires, renews and releases this member's floating addresses (virtual IPs).
+"""Acquires, renews and releases this member's floating addresses.
 
-A majority of the voters (the members that count towards the quorum) has to lease an address to this
-member again and again. Each time, the member renews the address on its interface, for a limited
-time after which the kernel removes it automatically. So a member that is killed, hangs or is cut
-off loses its addresses without having to run any code, and before the voters lease them to anybody
-else.
+A majority of the voters has to lease an address to this member again and again. Each time, the
+member renews the address on its interface, for a limited time after which the kernel removes it
+automatically. So a member that is killed, hangs or is cut off loses its addresses without having to
+run any code, and before the voters lease them to anybody else.
 
 The caller runs `Holder.step` periodically, sends the `LeaseRequest` that it returns to all members,
 and passes the voters' replies to `on_lease_reply`. A request lists the addresses that the member

@@ -1,4 +1,4 @@
-"""A voter's part in keeping two machines from holding the same floating address (virtual IP).
+"""A voter's part in keeping two machines from holding the same floating address.
 
 A member needs leases from a majority of the voters to hold an address (see `holder`). Suppose A
 holds an address, and is cut off. This voter refuses the address to B until A's lease has ended; by

@@ -5,9 +5,9 @@ node's own cable may be pulled. To tell which, it probes known neighbours at the
 other voter's machine, the gateway, and machines that it has seen before. Their replies show that
 the holder could have replied too.
 
-A cluster with only two voters (members that count towards the quorum) needs this, because one alone
-is no majority. So do the members on one network, a site, that are cut off from the majority; there
-the site's other members stand for the other voter.
+A cluster with only two voters needs this, because one alone is no majority. So do the members on
+one network, a site, that are cut off from the majority; there the site's other members stand for
+the other voter.
 
 Spec: protocol/spec/addresses.md, A14.
 """

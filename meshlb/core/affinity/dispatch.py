@@ -1,9 +1,9 @@
 """Leads a client from its route to a backend: one retry state machine for all protocols.
 
 A client may have to wait several times: for the cluster to agree on its pin, in a backend's queue,
-and for a connection. Meanwhile its backend may fail, a reload may change its route, and its room (a
-session that many clients share) may move. The code for HTTP, TCP or UDP reports to a `Dispatch` how
-each wait has ended, and then carries out the next `step`:
+and for a connection. Meanwhile its backend may fail, a reload may change its route, and its room
+may move. The code for HTTP, TCP or UDP reports to a `Dispatch` how each wait has ended, and then
+carries out the next `step`:
 
 * CHOOSE: if the route is a split between several pools, have the cluster agree on one, and call
   `recheck` or `fail`. Then let the pool choose a backend, and call `start_in_pool`.

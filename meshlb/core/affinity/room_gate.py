@@ -1,7 +1,7 @@
 """Says when a request has to wait because its room may have just moved to another backend.
 
-A room is a session that many clients share, such as a document. Its old server saves the document
-some time after the last client has left, and the new server must not load it before that.
+A room's old server saves the document some time after the last client has left, and the new server
+must not load it before that.
 
 Only the node's main process knows whether the old server has had time to save; see
 `node.sessions.room_waits`.

@@ -7,9 +7,8 @@ knows that id, so it outranks the cookie. `SessionFinder.find` therefore has two
 
 This module only reads pins; `backend_chooser`, `pin_keeper` and `issued_keys` make them.
 
-A room is a session whose key many clients share (`shared = true`), such as a document's name. Pools
-that have the same backends can share sessions (`KeyRule.related_pools`): a client without a session
-in one of them follows its session in another.
+Pools that have the same backends can share sessions (`KeyRule.related_pools`): a client without a
+session in one of them follows its session in another.
 
 Spec: protocol/spec/pins.md; docs/stickiness.md describes it for users.
 """

@@ -18,8 +18,8 @@ Like the chooser, a split never waits. `choose` returns a pool, and perhaps a pr
 pin. The caller claims that proposal (has the cluster agree on it), and passes the resulting pin to
 `pool_after_claim`.
 
-A room is a session that many clients share. A session id that a backend has issued, such as a
-Socket.IO `sid`, may outrank the client's cookies, because only that backend knows it.
+A session id that a backend has issued, such as a Socket.IO `sid`, may outrank the client's cookies,
+because only that backend knows it.
 
 Decision: docs/adr/0061-a-session-belongs-to-the-pool-that-has-its-pin.md.
 """

@@ -5,8 +5,7 @@ jumps an hour ahead. That member must not delete the value for everybody. So mem
 and neither moves in this case:
 
 * Values expire by the cluster clock ("the clock" below). It is set once by a majority of the
-  voters (the members that count towards the quorum), and then runs by monotonic time for as long
-  as any member does.
+  voters, and then runs by monotonic time for as long as any member does.
 * The date is what clients mean by a point in time, as in EXPIREAT. It follows the wall clocks of a
   majority. The offset is the clock minus the date, usually 0.
 

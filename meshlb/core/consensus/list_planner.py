@@ -64,7 +64,7 @@ OUTDATED_AFTER_S: Final = 10.0
 """
 
 MEMBERS_FOR_WITNESS_MIN: Final = 2
-"""The fewest ordinary members that must exist before a witness (a vote-only member) gets a vote.
+"""The fewest ordinary members that must exist before a witness gets a vote.
 
 If there were only one, both it and the witness would be needed for a majority.
 """

@@ -144,7 +144,7 @@ class CheckRule:
 
 _SLOW: Final = CheckRule(MEMBER_DUTIES | Duty.REDIS, may_be_load=True)
 _CUT_OFF: Final = CheckRule(MEMBER_DUTIES | Duty.REDIS | Duty.DNS)
-"""The rule for a node that is cut off from its peers, and so learns no new stick-table entries.
+"""The rule for a node that is cut off from its peers, and so learns no new pins.
 
 It does not cost `ADDRESS`, because a node holds an address by a lease that its peers have to renew,
 and that decides whether such a node keeps it.

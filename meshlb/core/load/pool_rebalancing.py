@@ -14,7 +14,7 @@ from meshlb.core.pins.pin import Pin, advance_s
 from meshlb.model import BackendName, KeySource, StickyBy
 
 TRANSIT_S_MAX: Final = 10.0
-"""How long a pin (stick-table entry) may outlive its TTL.
+"""How long a pin may outlive its TTL.
 
 Each delivery of the pin to another node adds its transit time to the expiry.
 """

@@ -104,7 +104,7 @@ class MemberChanged:
 class ViewChanged:
     """The members that own slots (ranges of session keys), and whether this node has a quorum.
 
-    The state machine that agrees on pins (stick-table entries) gets this effect as well.
+    The state machine that agrees on pins gets this effect as well.
     """
 
     owners: tuple[NodeName, ...]

@@ -1,10 +1,10 @@
 """Decides whether this node is still in the majority, by a lease that the voters keep renewing.
 
 SWIM's view is not enough: a node that was suspended for a minute still lists everybody as alive,
-while the others have gone on without it. So this node pings the voters (the members that count
-towards a quorum) on their TCP streams, and needs valid Acks from more than half, itself included if
-it votes. An Ack is valid for `lease_s` from when its Ping was sent. So a node that was cut off,
-suspended or starved of CPU has lost the majority by the time it continues, without being notified.
+while the others have gone on without it. So this node pings the voters on their TCP streams, and
+needs valid Acks from more than half, itself included if it votes. An Ack is valid for `lease_s`
+from when its Ping was sent. So a node that was cut off, suspended or starved of CPU has lost the
+majority by the time it continues, without being notified.
 
 A voter that knows a different list of voters reports that list on the same stream before it sends
 its Ack. `Membership` combines this lease with the view, and decides whether the node is quorate.

@@ -706,8 +706,8 @@ class Membership:
         """Return whether this node is in the majority.
 
         To become quorate it needs a majority of synced members, because pins that a majority has
-        agreed on may be on the disks of members that are not synced yet. A witness (a member that
-        only votes) has no pins, so it counts as synced.
+        agreed on may be on the disks of members that are not synced yet. A witness has no pins, so
+        it counts as synced.
         """
         if self.me.stands_aside:
             return False  # This node has lost a tie, and leaves the majority to the other side.

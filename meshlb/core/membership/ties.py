@@ -1,11 +1,11 @@
 """Chooses a side when members cannot reach each other, although a third one reaches both.
 
-Suppose the link between two sites fails, and both still reach the witness (a member that only
-votes). The witness relays their probes and votes for both, so nobody is declared dead, and both
-sites have a majority. But two members, its primary and its backup, have to agree on a session key's
-backend, and for most keys one of them is out of reach. Such a partial partition is called a tie.
-Members then report which others they cannot reach, and the witness relays the reports. From these,
-all members compute the same winners and losers.
+Suppose the link between two sites fails, and both still reach the witness. The witness relays their
+probes and votes for both, so nobody is declared dead, and both sites have a majority. But two
+members, its primary and its backup, have to agree on a session key's backend, and for most keys one
+of them is out of reach. Such a partial partition is called a tie. Members then report which others
+they cannot reach, and the witness relays the reports. From these, all members compute the same
+winners and losers.
 
 In the default mode both sides go on serving, and choose the backends of new keys by hash. With
 `mode = "strict"` neither side could agree on pins, so the losers stand aside: they become a

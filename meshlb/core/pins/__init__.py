@@ -1,5 +1,5 @@
 """The replicated stick table: how the nodes agree on each entry, and keep their copies equal.
 
-A pin is a stick-table entry, which binds a session key to a backend. Read `pin` first, then
-`claim_machine`. The package `affinity` decides how a request gets its session key.
+Read `pin` first, then `claim_machine`. The package `affinity` decides how a request gets its
+session key.
 """

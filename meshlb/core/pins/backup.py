@@ -1,9 +1,9 @@
 """The backup's role: keep a new pin from being lost or contradicted if its primary fails.
 
-Each session key has a primary and a backup, which agree on its pin (its stick-table entry). Suppose
-a primary pins a session to web1 and crashes. Its successor must not choose web2. So the primary
-first sends the pin to the backup (`Replicate`), which either objects or holds the pin, much like a
-participant that has prepared in a two-phase commit.
+Each session key has a primary and a backup, which agree on its pin. Suppose a primary pins a
+session to web1 and crashes. Its successor must not choose web2. So the primary first sends the pin
+to the backup (`Replicate`), which either objects or holds the pin, much like a participant that has
+prepared in a two-phase commit.
 
 The backup's acknowledgement fences off outdated primaries: a deposed primary finds no backup that
 agrees, and a primary that lacks a pin learns of it from the backup before it makes another.

@@ -1,10 +1,10 @@
 """Gives a new session one backend, even if its first requests reach several nodes at once.
 
 Suppose nodes A and B both see a new session key; A would choose web1, and B web2. Each sends a
-claim, a request for a pin (a stick-table entry), to the key's primary. That member takes the first
-claim, has the key's backup hold the pin, and gives A and B the same answer. If the primary is
-silent, a claim is hedged: it goes to the backup too. If that fails as well, the node makes a
-provisional pin, without agreement.
+claim, a request for a pin, to the key's primary. That member takes the first claim, has the key's
+backup hold the pin, and gives A and B the same answer. If the primary is silent, a claim is hedged:
+it goes to the backup too. If that fails as well, the node makes a provisional pin, without
+agreement.
 
 A node has all three roles: `claimer`, `primary` and `backup`. `ClaimMachine` passes events to them
 in order, exchanges the view markers, and merges the pins that peers send. It performs no I/O:

@@ -1,9 +1,9 @@
 """The claimer's role: get a pin for a waiting client in bounded time, even if members are down.
 
-A pin is a stick-table entry, on which a key's primary and backup agree. A claim asks the primary
-for the key's pin, and proposes a backend in case there is none. Suppose the primary hangs. After
-100 ms the claim is hedged: it goes to the backup as well. There is one attempt per key, however
-many clients wait for it.
+A key's primary and backup agree on its pin. A claim asks the primary for the key's pin, and
+proposes a backend in case there is none. Suppose the primary hangs. After 100 ms the claim is
+hedged: it goes to the backup as well. There is one attempt per key, however many clients wait for
+it.
 
     sent ─── a pin ─────────────────────────▶ done
       │ ╲─── FENCED, NOT_READY ── RETRY_S ──▶ sent

@@ -1,8 +1,7 @@
 """The inputs (events) and outputs (effects) of `ClaimMachine`, which agrees on pins.
 
-A pin is a stick-table entry, and a claim is a request to agree on one. `ClaimMachine` does no I/O:
-its caller passes in events such as `ClaimStarted`, and performs effects such as `Send`. The caller
-has to give two guarantees:
+A claim is a request to agree on one. `ClaimMachine` does no I/O: its caller passes in events such
+as `ClaimStarted`, and performs effects such as `Send`. The caller has to give two guarantees:
 
 * It commits the store before any effect of a batch of events leaves the process.
 * The messages of `Send` and the log entries of `AppendToLog` reach a peer in the order in which the

@@ -1,8 +1,8 @@
 """Keeps a session on one substitute backend while the cluster cannot move its pin.
 
-Suppose a session's backend fails while this node is in a minority partition, where pins
-(stick-table entries) must not move. The node picks another backend, and remembers it in a local
-pin. One process follows that pin in place of the record in the table, and does not replicate it.
+Suppose a session's backend fails while this node is in a minority partition, where pins must not
+move. The node picks another backend, and remembers it in a local pin. One process follows that pin
+in place of the record in the table, and does not replicate it.
 
 A local pin ends when it expires, or when the table has a higher epoch (version) of the key, because
 the cluster has moved the pin or an operator has removed it. That applies to the main process and

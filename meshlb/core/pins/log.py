@@ -1,9 +1,9 @@
 """Replication logs: the pins that this node announces, and how far each member has read.
 
-Each node numbers the pins (stick-table entries) that it announces, and sends them to its peers in
-batches (`Delta`). Suppose a peer reconnects after entry 40 of 45: it gets 41 to 45, and need not
-pull a copy of the whole table. The node that writes a log is its origin. Each process begins a new
-log, which is identified by its boot id, a random number.
+Each node numbers the pins that it announces, and sends them to its peers in batches (`Delta`).
+Suppose a peer reconnects after entry 40 of 45: it gets 41 to 45, and need not pull a copy of the
+whole table. The node that writes a log is its origin. Each process begins a new log, which is
+identified by its boot id, a random number.
 
 `ReplicationLog` is this node's log. A pin that changes again before a peer has read it is sent
 once: its older entry is dropped. The log is bounded. A peer that falls behind its oldest entry sees

@@ -1,9 +1,9 @@
 """The primary's role: decide between competing claims, so that a key gets only one pin.
 
-A pin is a stick-table entry, and a claim is a node's request for one. Suppose two nodes claim a new
-key: one asks to pin it to web1, the next to web2. The key's primary proposes web1 to the key's
-backup, and once the backup holds that pin, answers both with web1. This module also answers hedged
-claims: those that reach this node as backup, because the primary is silent.
+A claim is a node's request for one. Suppose two nodes claim a new key: one asks to pin it to web1,
+the next to web2. The key's primary proposes web1 to the key's backup, and once the backup holds
+that pin, answers both with web1. This module also answers hedged claims: those that reach this node
+as backup, because the primary is silent.
 
 A claim rejects a pin if it wants to move the session away from that pin's backend; a move raises
 the pin's epoch (version). A pin's rank says how firmly it was agreed on: with a quorum, in a

@@ -1,4 +1,4 @@
-"""Keeps a flood of new session keys from filling the disk with pins (stick-table entries).
+"""Keeps a flood of new session keys from filling the disk with pins.
 
 Anybody can make up session keys, so the number of records on disk has a limit, which follows the
 free space. Nothing is deleted to meet it, because peers would bring it back. Instead the limit

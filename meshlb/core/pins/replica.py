@@ -1,8 +1,7 @@
 """This node's copy of the stick table, and the pins that it makes without agreement.
 
-A pin is an entry of that table. `Replica` answers look-ups without asking any peer, and merges the
-pins that peers send. `Fallback` makes a pin when a claim, the request to the key's primary for an
-agreed pin, gets no answer.
+`Replica` answers look-ups without asking any peer, and merges the pins that peers send. `Fallback`
+makes a pin when a claim, the request to the key's primary for an agreed pin, gets no answer.
 
 An expired pin or tombstone always loses to an unexpired one, whatever their epochs (versions):
 other members may already have forgotten the expired record and made a new pin. In all other cases

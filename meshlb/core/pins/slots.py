@@ -1,9 +1,9 @@
 """Assigns each session key a primary and a backup, and makes a change of the two safe.
 
-These two members agree on the key's pin (its stick-table entry). Suppose node D joins and becomes
-the primary of a key that A has just pinned. If that pin is still in flight, D would take the key
-for new, and might choose another backend. `Barrier` prevents that. A node's three roles (claimer,
-primary and backup) share the barrier, and all other common state, through `LocalNode`.
+These two members agree on the key's pin. Suppose node D joins and becomes the primary of a key that
+A has just pinned. If that pin is still in flight, D would take the key for new, and might choose
+another backend. `Barrier` prevents that. A node's three roles (claimer, primary and backup) share
+the barrier, and all other common state, through `LocalNode`.
 
 As in Redis Cluster, keys are divided into slots: the first ten bits of a key are the number of its
 slot. The slot owners are the live members that are in sync and not excused (see below). Rendezvous

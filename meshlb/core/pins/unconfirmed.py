@@ -1,9 +1,9 @@
 """Remembers proposed pins with an unknown outcome, so that this node never contradicts them.
 
-A pin (a stick-table entry) is agreed on when the key's primary proposes it, and the key's backup
-holds it. Suppose this node, as primary, proposes web1 for a key, and the backup's answer is lost.
-The backup may hold the pin. Then the two have agreed on it without the primary knowing, and a
-proposal of web2 could give the session two backends. Such a pin is unconfirmed.
+A pin is agreed on when the key's primary proposes it, and the key's backup holds it. Suppose this
+node, as primary, proposes web1 for a key, and the backup's answer is lost. The backup may hold the
+pin. Then the two have agreed on it without the primary knowing, and a proposal of web2 could give
+the session two backends. Such a pin is unconfirmed.
 
 Until this node knows the outcome or a later pin of the key, it supports no other pin of the same
 epoch (the version of a pin, which each move raises). As primary it proposes the unconfirmed pin

@@ -11,8 +11,8 @@ policy only weighs these candidates.
 * `LeastConnections`: the backend with the fewest connections relative to its weight; round robin
   breaks ties.
 * `least_loaded`: the same for any other measure of load. The main process uses it for
-  `least-sessions`, when it asks the cluster for a new stick-table entry. Other requests to such a
-  pool use the module `least_sessions`, or `LeastConnections` if the pool has no sticky rules.
+  `least-sessions`, when it asks the cluster for a new pin. Other requests to such a pool use the
+  module `least_sessions`, or `LeastConnections` if the pool has no sticky rules.
 * `Rendezvous`: every backend gets a score from the hash of the key and its name, and the highest
   wins. So all nodes make the same choice. When a backend goes away, only its keys move, each of
   them to the same backend on all nodes. Weights are applied as in Schindelhauer and Schomaker's
@@ -67,7 +67,7 @@ class Routable(Candidate, Protocol):
 
     @property
     def accepts_new(self) -> bool:
-        """Whether new sessions, and requests without a pin (stick-table entry), may go here."""
+        """Whether new sessions, and requests without a pin, may go here."""
 
     @property
     def accepts_pinned(self) -> bool:

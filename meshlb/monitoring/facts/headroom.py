@@ -1,8 +1,7 @@
 """Collects early warnings for a running node: limits that are near, and lost redundancy.
 
 This module gathers the inputs; the rules that turn them into warnings (findings) are in
-`meshlb.monitoring.rules.outlook`. Voters are the members that count towards the majority. A witness
-is a member that votes, but serves no clients.
+`meshlb.monitoring.rules.outlook`. Voters are the members that count towards the majority.
 """
 
 from collections.abc import Iterator

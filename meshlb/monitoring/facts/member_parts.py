@@ -1,7 +1,7 @@
 """Offers cheap checks by which a witness decides whether it has to load its monitoring.
 
-A witness is a member that votes, but serves no clients. It starts without the monitoring code, and
-loads that once its admin API gets a request, or a check finds something to report.
+A witness starts without the monitoring code, and loads that once its admin API gets a request, or a
+check finds something to report.
 """
 
 from typing import TYPE_CHECKING

@@ -347,9 +347,8 @@ def limit_usages(parts: LimitedParts) -> Iterator[LimitUsage]:
             "backends counted together", "", BACKENDS_MAX, backend_count > BACKENDS_MAX, 0, beyond
         )
 
-    # The quota of pins (stick-table entries) on disk has two stages. From half of it, keys that a
-    # client may have made up get only short-lived trial pins. At the limit, new pins wait in
-    # memory.
+    # The quota of pins on disk has two stages. From half of it, keys that a client may have made up
+    # get only short-lived trial pins. At the limit, new pins wait in memory.
     quota = parts.store.quota
     beyond = (
         "new keys that no backend has issued are forgotten unless they come back soon; look for a"

@@ -1,7 +1,5 @@
 """Asks all nodes at which backends the clients of a room are connected, for `meshlb explain`.
 
-A room is a session whose key many clients share, such as a document that they edit together.
-
 Spec: protocol/spec/broadcast.md, "Topics".
 """
 

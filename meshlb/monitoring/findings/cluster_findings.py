@@ -1,8 +1,8 @@
 """Combines the findings (detected problems) of this node with those that the others report.
 
-Every node has a `ClusterFindings` from its start. That includes a witness, which only votes, and
-may not have loaded its admin API. A mute is an operator's request to silence a finding for a time;
-it is replicated in `mesh.overrides`.
+Every node has a `ClusterFindings` from its start. That includes a witness, and may not have loaded
+its admin API. A mute is an operator's request to silence a finding for a time; it is replicated in
+`mesh.overrides`.
 """
 
 import time

@@ -3,10 +3,9 @@
 A rule is a function that yields findings: the problems that `meshlb status` shows, such as a dead
 backend. To add one, write a module that declares its `FindingType`s, and add a line to `RULES`.
 
-A witness is a member that votes but serves no clients. To save memory, it puts off loading its
-monitoring until it is needed, which each rule can signal with `wakes_witness`. Other members notice
-if a witness stops answering, so it wakes only for faults of its own machine. If it has a webhook,
-it also wakes when it loses the majority.
+To save memory, a witness puts off loading its monitoring until it is needed, which each rule can
+signal with `wakes_witness`. Other members notice if a witness stops answering, so it wakes only for
+faults of its own machine. If it has a webhook, it also wakes when it loses the majority.
 """
 
 import operator
@@ -153,7 +152,7 @@ RULES: Final = (
         )
     ),
     Rule(from_live_node=lambda sources, _: duplicate_id_findings(sources.sessions.duplicate_ids())),
-    # A room is a session that many clients share. It is split if they are at several backends.
+    # A room is split if its clients are at several backends.
     Rule(
         from_live_node=lambda sources, _: split_room_findings(
             sources.serving.rooms.misplaced_counts()

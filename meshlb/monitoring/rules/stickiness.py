@@ -1,7 +1,6 @@
 """The monitoring rules for sticky pools whose sessions do not stay on one backend.
 
-A room is a session whose key many clients share, such as a document; it is split if its connections
-are at several backends.
+A room is split if its connections are at several backends.
 """
 
 from collections.abc import Iterable, Iterator, Mapping

@@ -1,7 +1,6 @@
 """Answers DNS queries for names that are delegated to the cluster, so clients avoid dead nodes.
 
-A name resolves to the floating addresses (virtual IPs) that some node holds, or else to the nodes'
-own addresses.
+A name resolves to the floating addresses that some node holds, or else to the nodes' own addresses.
 """
 
 import random

@@ -135,6 +135,6 @@ class BackendUsage:
             pins=total(self._store.counts()),
             # The reason why this node may have more at the backend than these numbers say.
             doubt="it is being upgraded" if is_upgrading else serving.why_workers_lag,
-            # The rooms (sessions that many clients share) with writes that await a response.
+            # The rooms with writes that await a response.
             writing=tuple(sorted(serving.rooms.writing_at(group_ids))[:WRITING_ROOMS_MAX]),
         )

@@ -4,10 +4,9 @@ If one of them reaches the backend, the fault is at this node, and the session s
 fault may pass, or this node's clients may fail over to another node. The check only delays the
 claim of a new pin, and plays no part in how the cluster agrees on it.
 
-A room (a session whose key many clients share) is held back for longer: for as long as another
-member reaches its backend, and for `STALL_S_MAX` at a backend that has stalled but keeps its
-connections. This module also makes roll calls: queries that name no backend, and only find out
-whether all members answer.
+A room is held back for longer: for as long as another member reaches its backend, and for
+`STALL_S_MAX` at a backend that has stalled but keeps its connections. This module also makes roll
+calls: queries that name no backend, and only find out whether all members answer.
 
 The stick table calls `check_move` before it repins a session. That sends a `ReachQuery` to other
 members, which probe the backend (`_answer_query`). `_update_health` turns their answers into a

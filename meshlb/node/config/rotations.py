@@ -5,8 +5,8 @@ decision is stored in a replicated value (a record on which a majority agrees), 
 down catches up from it. That value is separate from the pushed file, so a rotation needs no push.
 
 Each new credential is encrypted with the one that it replaces. So a node with a token of its own
-keeps it, and neither that node nor a witness (a member that only votes) learns the token of the
-others. A member that has stolen the old credential could read the new one. After
+keeps it, and neither that node nor a witness learns the token of the others. A member that has
+stolen the old credential could read the new one. After
 `credential_changes.replacements_after_theft`, no node applies the thief's rotations, even if it
 gets the stolen credential back.
 

@@ -43,8 +43,8 @@ def _loaders(data_dir: Path, cluster: str | None) -> Iterator[Callable[[], objec
         return
     yield keyring_file(data_dir, label).load
     yield members_file(data_dir, label).load
-    # This file records the last configuration that was pushed to all nodes. A witness (a member
-    # that only votes) has no such file, and so avoids the import.
+    # This file records the last configuration that was pushed to all nodes. A witness has no such
+    # file, and so avoids the import.
     if (data_dir / "pushed").exists():
         from meshlb.node.config.common_file import push_record_file
 

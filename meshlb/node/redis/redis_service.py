@@ -58,7 +58,7 @@ class RedisService:
         ports: the listening sockets for Redis clients; empty if the node serves none.
         address: the address of that socket; None if there is none.
         counters: the numbers of pub/sub messages, by what happened to them.
-        floating_addresses: the floating addresses (virtual IPs) of the cluster.
+        floating_addresses: the floating addresses of the cluster.
     """
 
     _server: RedisServer | None = None

@@ -7,8 +7,8 @@ system may still get through. So the new connections of each listener are also c
 just before the fault.
 
 Suppose a listener accepted 20 connections a second, and only 2 since the other members find its
-port closed. Then `percent_missing` is 90, and the module `demand` lets the floating addresses
-(virtual IPs) move to another node.
+port closed. Then `percent_missing` is 90, and the module `demand` lets the floating addresses move
+to another node.
 
 Moving an address cuts its open connections, so these count too. They prove less than new ones,
 because most firewalls keep established connections: they outweigh a failed probe only if new

@@ -26,7 +26,7 @@ KEYS_MAX: Final = 500
 WATCH_S: Final = 20.0
 """How long a key is watched.
 
-A room (a session that many clients share) may wait half of that for its writes to finish.
+A room may wait half of that for its writes to finish.
 """
 
 WATCHED_MAX: Final = 50_000

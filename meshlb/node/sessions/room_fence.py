@@ -1,8 +1,8 @@
 """Stops a node without the majority from serving rooms that the majority may move.
 
-A room is a session that many clients share, such as a document. Suppose one link fails, and leaves
-lb-3 with the server s2, and lb-1 and lb-2 with s1. The majority moves the rooms of s2 to s1, after
-`STALL_S_MAX`. If lb-3 went on serving them at s2, each would be edited at two servers.
+Suppose one link fails, and leaves lb-3 with the server s2, and lb-1 and lb-2 with s1. The majority
+moves the rooms of s2 to s1, after `STALL_S_MAX`. If lb-3 went on serving them at s2, each would be
+edited at two servers.
 
 lb-3 cannot see what the majority does. But it has lost s1 in the same moment, so it *fences* itself
 within seconds: it closes the connections of all rooms, and refuses their clients. If it still

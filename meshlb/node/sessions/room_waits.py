@@ -1,8 +1,7 @@
 """Delays the requests of a room that has moved, until its old server has had time to save.
 
-A room is a session that many clients share, such as a document. Suppose a document moves from s1 to
-s2. s1 saves it a moment after its editors have left, and if s2 loaded it before that, edits would
-be lost.
+Suppose a document moves from s1 to s2. s1 saves it a moment after its editors have left, and if s2
+loaded it before that, edits would be lost.
 
 So each node notes when it has seen the room's pin change. Before a process follows a moved pin, it
 claims the pin once more (see `core.affinity.room_gate`), and this module holds back the answer to

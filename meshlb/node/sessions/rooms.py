@@ -1,10 +1,10 @@
 """Keeps the connections of each room at the backend of its pin, in all processes of a node.
 
-A room is a session key that many clients share. Suppose that its pin moves from s1 to s2 while two
-WebSockets are open at s1: the next client would be alone at s2. So each process reports where its
-connections are (`tunnel.room_register`). This module compares a room's connections with its pin
-whenever either changes, and has the misplaced ones closed: those at another backend than the pin's.
-If the sticky rule is not marked `shared`, it only counts them.
+Suppose that a room's pin moves from s1 to s2 while two WebSockets are open at s1: the next client
+would be alone at s2. So each process reports where its connections are (`tunnel.room_register`).
+This module compares a room's connections with its pin whenever either changes, and has the
+misplaced ones closed: those at another backend than the pin's. If the sticky rule is not marked
+`shared`, it only counts them.
 
 It also keeps the pins of these rooms alive. If a pin has expired in spite of that, as after a long
 stall, it claims the pin again: it asks the cluster to agree on a new one.

@@ -206,9 +206,9 @@ class SessionBalancer:
         if pool.settings.balance == "least-sessions":
             return dict(sessions)
 
-        # For `least-connections`, convert connections to sessions by the average size of a room (a
-        # shared session). The other clients of a new room have yet to come, so each room counts
-        # as at least an average one.
+        # For `least-connections`, convert connections to sessions by the average size of a room.
+        # The other clients of a new room have yet to come, so each room counts as at least an
+        # average one.
         connections = {name: backend.load for name, backend in pool.backends.items()}
         connections_per_session = max(1, sum(connections.values())) / max(1, sessions.total())
         return {

@@ -27,7 +27,7 @@ class NodeState(NamedTuple):
     members: Mapping[NodeName, float] = MappingProxyType({})
     """When each live member became alive."""
     addresses: Mapping[str, tuple[float, str]] = MappingProxyType({})
-    """For each floating address (virtual IP) that this node holds: since when, and why."""
+    """For each floating address that this node holds: since when, and why."""
     is_drained: bool = False
     """Whether an operator keeps new clients away from this node."""
     pinged: Sequence[str] = ()
@@ -41,8 +41,7 @@ class NodeState(NamedTuple):
     reloads: Sequence[int] = (0, 0)
     """How many reloads have succeeded, and how many have failed."""
     claims: Mapping[str, int] | None = None
-    """How many requests for new stick-table entries have had each outcome; `meshlb_pins_total`
-    includes these.
+    """How many requests for new pins have had each outcome; `meshlb_pins_total` includes these.
     """
     was_reloaded: bool = False
     """Whether a reload has succeeded since the next process was started."""

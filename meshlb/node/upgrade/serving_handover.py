@@ -8,7 +8,7 @@ The methods are called in this order:
 
 An old process lingers to serve the connections that could not move. From then on it is one of the
 node's "earlier processes"; see `earlier_processes`. A data plane is the part of a process that
-proxies traffic, and a room is a session that many clients share.
+proxies traffic.
 """
 
 import gc

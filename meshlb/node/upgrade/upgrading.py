@@ -348,8 +348,7 @@ class Successor:
         flows = release_flows(serving.plane)
         # These keys tell the new process what to expect; see `NodeHandoff.request_sockets`. "names"
         # says that this process will name the new one to systemd as the main process. "room_names"
-        # says that equal names under a pool's different `shared` rules can be one room (a session
-        # that many clients share).
+        # says that equal names under a pool's different `shared` rules can be one room.
         sockets_message.payload["names"] = self.program.has_launcher
         sockets_message.payload["earlier"] = True
         sockets_message.payload["flows"] = len(flows)

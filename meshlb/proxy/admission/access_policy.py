@@ -240,8 +240,7 @@ class AccessPolicy:
     def review_tunnel(self, tunnel: Tunnel) -> None:
         """Close `tunnel` if the current rules refuse its client.
 
-        If the tunnel is in a room (a session that several clients share) whose route now leads to
-        another pool, make its client reconnect.
+        If the tunnel is in a room whose route now leads to another pool, make its client reconnect.
         """
         credentials = tunnel.credentials
         if not isinstance(credentials, ClientCredentials):

@@ -59,7 +59,7 @@ RECHECK_S_MAX: Final = 5.0
 def pool_check_interval_s(needs: PoolSummary) -> float:
     """Return how often to check a connection while it has a request at a pool with `needs`.
 
-    A check enforces the pool's time-outs, and renews the session's stick-table entry.
+    A check enforces the pool's time-outs, and renews the session's pin.
     """
     return min(needs.shortest_timeout_s, needs.shortest_ttl_s / RENEWALS_PER_TTL)
 

@@ -233,7 +233,7 @@ class RequestRecorder:
         ):
             return
         counts = decisions.take_counts()
-        # These count the requests of known sessions and of new ones; a pin is a stick-table entry.
+        # These count the requests of known sessions and of new ones.
         self._counters.pins_hit += counts[Count.PINS_HIT]
         self._counters.pins_new += counts[Count.PINS_NEW]
 

@@ -153,8 +153,8 @@ class ProcessRole:
     resolves_names: bool = True
     """Whether this process resolves backend names; if not, another one sends it the addresses."""
     identify_backend: Callable[[Pool, UnknownBackend], None] | None = None
-    """Asks another process about a backend that a stick-table entry names, and that is unknown
-    here. If None, this process looks the backend up itself.
+    """Asks another process about a backend that a pin names, and that is unknown here. If None,
+    this process looks the backend up itself.
     """
 
     @property
@@ -179,8 +179,7 @@ class DataPlaneFactory(PoolContext):
 
     Attributes:
         on_failure: called with a backend that could not be connected to.
-        identify_backend: called with a backend that a stick-table entry names and this node does
-            not know.
+        identify_backend: called with a backend that a pin names and this node does not know.
         limit_sharing: returns how many processes share the backends' limits, and their fraction of
             these.
         issued_certificates: the certificates that the cluster has obtained automatically, by ACME.
@@ -288,8 +287,7 @@ class DataPlaneFactory(PoolContext):
                     **usage,
                 )
                 if pool.has_rooms:
-                    # A room is a session that several clients share. Its name has to give the same
-                    # session key under all sticky rules of the group.
+                    # A room's name has to give the same key under all sticky rules of the group.
                     pool.init_room_names(
                         [settings.pools[each] for each in group], old_pools.get(name)
                     )

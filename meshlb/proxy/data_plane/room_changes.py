@@ -1,9 +1,9 @@
 """Finds the rooms that a reload may move to another backend, and holds back their requests.
 
-A room is a session that several clients share, all of which must be at one backend. A reload can
-move it without changing its pin: it can give a backend another address, change how the keys of
-rooms are made, or send a route to another pool. The pool's `RoomGate` is then closed, which makes
-the room's requests wait for a moment while the nodes apply the change.
+All clients of a room must be at one backend. A reload can move the room without changing its pin:
+it can give a backend another address, change how the keys of rooms are made, or send a route to
+another pool. The pool's `RoomGate` is then closed, which makes the room's requests wait for a
+moment while the nodes apply the change.
 
 Only the settings are compared, because a node without connections of the room must wait too.
 """

@@ -1,7 +1,6 @@
 """Finds the connections of rooms in one process, and closes them when a room has to move.
 
-A room is a session that several clients share, such as a document; a sticky rule with the option
-`shared` makes such sessions. All clients of a room must be at the same backend.
+All clients of a room must be at the same backend.
 """
 
 from collections.abc import Iterable

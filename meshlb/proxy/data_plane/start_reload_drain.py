@@ -8,9 +8,8 @@ reload is partial: a `SitesChange` lists the changed hosts, pools and listeners,
 stay. In a full reload, the `SitesChange` and the set of changed pools are both None. A listener's
 `scope` selects the sites that it serves.
 
-A room is a session whose key several clients share, such as a document. If a change may move rooms,
-their requests wait for a moment at the pool's `RoomGate`, so that no room is at two backends while
-the nodes apply the change.
+If a change may move rooms, their requests wait for a moment at the pool's `RoomGate`, so that no
+room is at two backends while the nodes apply the change.
 
 A node claims a new pin by sending the cluster a `Proposal`. An exchange is one HTTP request with
 its response.

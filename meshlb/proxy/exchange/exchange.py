@@ -46,8 +46,7 @@ client is "logged in" on a backend connection if it has authenticated that conne
 Negotiate, which reserves the connection for this client.
 
 A claim asks the cluster to agree on a pin. A session id that a backend issues in a response is
-pinned too, which is called learning. A split divides a route's sessions among several pools. A room
-is a session whose key many clients share.
+pinned too, which is called learning. A split divides a route's sessions among several pools.
 
 The C fast path serves ordinary requests without this module; `fast_path_handoff` takes a request
 over from it midway. A backend with several IP addresses has an endpoint for each;

@@ -10,9 +10,8 @@ A failure is described in three forms. For a backend that closes its connection 
     cause     the `Cause` that the access log shows as `error`
     message   "the backend closed before the end of its response", which it shows as `reason`
 
-A room is a session whose key many clients share, such as a chat. When a room moves to another
-backend, its unanswered requests may be sent again. The fast path is C code that serves ordinary
-requests, and may hand one over to Python midway.
+When a room moves to another backend, its unanswered requests may be sent again. The fast path is C
+code that serves ordinary requests, and may hand one over to Python midway.
 """
 
 import enum

@@ -267,7 +267,7 @@ def _client_wait_s(exchange: TimedExchange, now: float) -> float:
     connection = exchange.connection
     if upstream is None or state.request is None:
         if state.phase is AWAITING_PIN and any(pool.has_rooms for pool in state.route.pools):
-            # When a room (a shared session) moves, its requests are held back on purpose.
+            # When a room moves, its requests are held back on purpose.
             return 0.0
         return now - state.started_at if state.phase in DECIDING_PHASES else 0.0
 

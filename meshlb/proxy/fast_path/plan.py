@@ -116,7 +116,7 @@ def _compile(context: ListenerContext, route: Route) -> Plan:
         handoff_after_s=_handoff_after_s(route),
         # After the shorter time-out Python takes over, and may find that the longer one applies.
         idle_timeout_s=min(idle_s, pool.settings.stream_timeout_s or idle_s),
-        # A periodic check enforces the time-outs, and renews the session's stick-table entry.
+        # A periodic check enforces the time-outs, and renews the session's pin.
         recheck_s=min(context.recheck_s, pool_check_interval_s(pool.summary)),
         log=log_template,
     )
@@ -135,8 +135,7 @@ def _log_template(context: ListenerContext, route: Route) -> Template | None:
 def _handoff_after_s(route: Route) -> float:
     """Return the age at which Python takes an exchange of `route` over from the C code."""
     limit_s = route.time_limit.shortest_s if route.time_limit else math.inf
-    # A room is a session that many clients share. Only Python can register a long-running exchange
-    # as one of the connections of its room.
+    # Only Python can register a long-running exchange as one of the connections of its room.
     has_rooms = any(pool.has_rooms for pool in route.pools)
     return min(limit_s, FAST_PATH_AGE_S_MAX) if has_rooms else limit_s
 

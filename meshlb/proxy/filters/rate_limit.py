@@ -222,8 +222,8 @@ def _session_key(
         pools = (destination,)
     for pool in pools:
         sessions = pool.chooser.sessions
-        # A session is established if it has a valid cookie or a stick-table entry, so that a client
-        # cannot just make it up.
+        # A session is established if it has a valid cookie or a pin, so that a client cannot just
+        # make it up.
         if (session := sessions.find(request, client, now)) and sessions.is_established(
             session, now
         ):

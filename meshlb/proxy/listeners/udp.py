@@ -165,7 +165,7 @@ class UdpListener:
         self.context.gate.apply(
             access_policy, pools.connection_limit, max_connections=self.flow_limit.flows_max
         )
-        # A check also renews the flow's stick-table entry, so it has to come well within each TTL.
+        # A check also renews the flow's pin, so it has to come well within each TTL.
         self.recheck_s = min(
             RECHECK_S_MAX,
             settings.timeouts.idle_s,

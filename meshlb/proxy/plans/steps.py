@@ -179,7 +179,7 @@ class Count(IntEnum):
     UNPINNED = 0
     """The request has no session key, and begins no session."""
     PINS_HIT = auto()
-    """The request has followed its session's pin (its entry in the stick table)."""
+    """The request has followed its session's pin."""
     PINS_NEW = auto()
     """The request begins a session, with a new load-balancer cookie."""
     PINS_CLAIMED = auto()

@@ -1,9 +1,9 @@
 """Lets the old process keep serving the connections that could not move in a hot upgrade.
 
 A WebSocket over TLS, for example, may stay here for days. This module collects what the new process
-must know about such connections: how many there are, which backends and stick-table entries (pins)
-they use, and what their clients presented, so that it can check them against its access rules
-(`AccessPolicy`). An exchange is one HTTP request with its response.
+must know about such connections: how many there are, which backends and pins they use, and what
+their clients presented, so that it can check them against its access rules (`AccessPolicy`). An
+exchange is one HTTP request with its response.
 
 Decision: docs/adr/0053-connections-that-cannot-move-stay.md.
 """

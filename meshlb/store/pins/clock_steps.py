@@ -1,10 +1,9 @@
 """Keeps the remaining lifetimes of stored pins across a restart if the wall clock has jumped.
 
-Pins (stick-table entries) expire by table time, a clock that starts from the wall clock and then
-ignores its steps (jumps). If NTP sets the wall clock an hour ahead, the next process would expire
-all pins an hour early. So the offset between the two clocks is saved in the store's metadata, and
-the next start shifts the stored times. It also does so if the machine boots with a clock that is
-behind.
+Pins expire by table time, a clock that starts from the wall clock and then ignores its steps
+(jumps). If NTP sets the wall clock an hour ahead, the next process would expire all pins an hour
+early. So the offset between the two clocks is saved in the store's metadata, and the next start
+shifts the stored times. It also does so if the machine boots with a clock that is behind.
 """
 
 import struct

@@ -1,4 +1,4 @@
-"""Decides which stored pins (stick-table entries) the periodic sweep flags as expired or removes.
+"""Decides which stored pins the periodic sweep flags as expired or removes.
 
 An expired pin is first flagged, which means that it no longer counts for its backend. It is removed
 after a grace period, because another node may still have been using it. A tombstone, the record of

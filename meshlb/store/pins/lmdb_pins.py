@@ -1,10 +1,10 @@
 """Stores this node's stick table in LMDB, so that it survives a restart and workers can read it.
 
-A pin is an entry of the stick table, and a tombstone is the record of a key that was unpinned.
-Every record is stored as it is given; `meshlb.core.pins` decides which of two pins wins. A commit
-also saves the number of live pins of each backend, and a checksum for each bucket (range of keys),
-by which nodes compare their tables. Records refer to their pool, backend and node by name numbers
-(`NameNumbers`). `now` is always table time, the clock by which pins expire.
+A tombstone is the record of a key that was unpinned. Every record is stored as it is given;
+`meshlb.core.pins` decides which of two pins wins. A commit also saves the number of live pins of
+each backend, and a checksum for each bucket (range of keys), by which nodes compare their tables.
+Records refer to their pool, backend and node by name numbers (`NameNumbers`). `now` is always table
+time, the clock by which pins expire.
 
 A read sees every `put` at once. `commit` makes the puts survive the end of the process (see
 `environment`). It is called once for each batch of events, before any message about them is sent. A

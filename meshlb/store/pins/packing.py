@@ -1,4 +1,4 @@
-"""Packs a pin (a stick-table entry) into the 23 or 29 bytes that LMDB stores for its key.
+"""Packs a pin into the 23 or 29 bytes that LMDB stores for its key.
 
     bytes   0-7    stamp in ms << 16 | name number of the claimer, the node that asked for the pin
     bytes   8-15   expiry in ms << 16 | name number of the pool

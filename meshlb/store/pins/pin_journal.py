@@ -1,8 +1,7 @@
 """The write-ahead log of pins, which saves LMDB from rewriting pages for each new session.
 
-A pin is an entry of the stick table. Each commit appends one entry to the journal. Its rows also
-stay in memory, in a `PinBatch`, until there are enough for a checkpoint, which writes them to the
-LMDB tables.
+Each commit appends one entry to the journal. Its rows also stay in memory, in a `PinBatch`, until
+there are enough for a checkpoint, which writes them to the LMDB tables.
 
 An entry is a MessagePack array. Its maps hold whole rows, not differences, so an entry may be
 applied to tables that have it already:

@@ -85,8 +85,8 @@ class EndpointChooser:
         Args:
             find_offset: returns the position at which the round robin over the endpoints begins,
                 for requests without a session.
-            gate: makes a room (a session that many clients share) wait after it has moved, until
-                its old server has had time to save it.
+            gate: makes a room wait after it has moved, until its old server has had time to save
+                it.
         """
         self._find_offset = find_offset
         self._first_seen = FirstSeen()

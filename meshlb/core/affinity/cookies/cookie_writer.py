@@ -85,7 +85,7 @@ class CookieWriter[B: Routable]:
         return Decision(backend, rule, key, None, None, True, cookie, now)
 
     def reseal(self, decision: Decision[B], now: float) -> None:
-        """Give `decision` a new cookie that describes its pin (stick-table entry), if any."""
+        """Give `decision` a new cookie that describes its pin, if any."""
         if self._sealer is None or decision.pin is None or decision.key is None:
             return
         sent_cookie = decision.client_cookie

@@ -134,7 +134,7 @@ class KeyForm:
 
 
 class NameForm(NamedTuple):
-    """The form in which the name of a room (a key that many clients share) is hashed.
+    """The form in which the name of a room is hashed.
 
     `by` and `name` are the source and the name of a rule. If several rules of a pool find rooms,
     all normally hash in the form of the first, so that a room has one key; see `room_names`.

@@ -15,8 +15,7 @@ class KeyHasher:
 
     Attributes:
         secret: the key of the hash function; it is the same on all nodes, and may be replaced.
-        room_names: the forms in which the names of the pool's rooms (sessions that many clients
-            share) are hashed, or have been.
+        room_names: the forms in which the names of the pool's rooms are hashed, or have been.
     """
 
     room_names = RoomNames()
@@ -47,7 +46,7 @@ class KeyHasher:
         """Return the key of the pin that says in which pool of `split` the session `value` is.
 
         A split divides a route's new sessions between several pools, all of which compute the same
-        key. A pin is an entry of the stick table.
+        key.
         """
         return self.hash(rule, value, PoolName(f"+{split}"))
 

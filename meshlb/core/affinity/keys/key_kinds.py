@@ -94,9 +94,9 @@ class KeyKind:
 
     carrier: KeyCarrier
     recorded_as: KeySource
-    """The source of the key in hashes, labels and stick-table entries. Every release refuses
-    entries with a source that it does not know. So a newer kind borrows an existing source, and
-    keeps its keys apart by a `default_name` that no other rule can have.
+    """The source of the key in hashes, labels and pins. Every release refuses entries with a source
+    that it does not know. So a newer kind borrows an existing source, and keeps its keys apart by a
+    `default_name` that no other rule can have.
     """
 
     # The configuration

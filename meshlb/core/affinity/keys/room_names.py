@@ -1,9 +1,9 @@
 """Gives a room one session key under all shared rules of a pool, and finds rooms in `Location`.
 
-A room is a session that many clients share, and a rule with `shared = true` finds its name. Suppose
-that editors open `/ws?pad=a`, and exports ask for `/p/a/txt`. Each URL has a rule, and both need
-the same pin. So the keys of all shared rules are merged: a name is hashed as if the first of these
-rules had found it. A pool with only one such rule therefore keeps its keys.
+A rule with `shared = true` finds a room's name. Suppose that editors open `/ws?pad=a`, and exports
+ask for `/p/a/txt`. Each URL has a rule, and both need the same pin. So the keys of all shared rules
+are merged: a name is hashed as if the first of these rules had found it. A pool with only one such
+rule therefore keeps its keys.
 
 A room whose stored pin has the key of a single rule gets its new pin at the backend of that pin.
 

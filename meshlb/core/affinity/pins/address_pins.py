@@ -1,4 +1,4 @@
-"""Stores a full IP address in the stick table, as a chain of pins (stick-table entries).
+"""Stores a full IP address in the stick table, as a chain of pins.
 
 Suppose a forward proxy pins a client to one address of a destination, and the client's next request
 reaches a node to which DNS gives other addresses. That node needs the address itself. But a pin

@@ -1,9 +1,8 @@
 """Stores the pins that need no agreement, and keeps pins from expiring while they are in use.
 
-A pin is the stick table's entry for a session key. A key that this node has minted (generated) for
-a load-balancer cookie normally gets its pin only when the cookie comes back (decision 52 in
-docs/adr); `restore_from_cookie` does that. `store_minted` stores the pin earlier, for a session
-that cannot rely on its cookie.
+A key that this node has minted (generated) for a load-balancer cookie normally gets its pin only
+when the cookie comes back (decision 52 in docs/adr); `restore_from_cookie` does that.
+`store_minted` stores the pin earlier, for a session that cannot rely on its cookie.
 
 Spec: protocol/spec/pins.md.
 """

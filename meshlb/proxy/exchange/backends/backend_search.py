@@ -278,9 +278,8 @@ async def _claim_pool(
             return pool
         pin = await context.stick_table.claim(proposal)
         if proposal.moved_from and not proposal.is_shared and pool.has_rooms:
-            # An operator's override has moved a room (a session that many clients share). Its old
-            # backend still has to save the room's state, so claim again as a shared key, which
-            # waits for that.
+            # An operator's override has moved a room. Its old backend still has to save the room's
+            # state, so claim again as a shared key, which waits for that.
             shared_proposal = replace(
                 proposal, moved_from=NO_BACKEND, by_hash=NO_BACKEND, is_shared=True
             )

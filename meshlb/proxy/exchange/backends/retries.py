@@ -20,8 +20,8 @@ class Retries:
         body: the part of the body that has arrived, if it may be sent again.
         discarded_from: the backend of each response that a filter has discarded.
         may_have_been_processed: a backend has got a part of the request, and has not refused it.
-        room_moves: how often the request has been sent again because its room (a session that many
-            clients share) has moved to another backend.
+        room_moves: how often the request has been sent again because its room has moved to another
+            backend.
         refusals: how many attempts a backend has not begun to process.
     """
 

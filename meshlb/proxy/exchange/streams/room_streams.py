@@ -1,8 +1,7 @@
 """Ends the streams and long polls of a room when its pin moves, so that its clients follow.
 
-A room is a session whose key several clients share, such as a chat's id. If its pin moves from web1
-to web2, a client that still streams from web1 would be separated from the others. So such exchanges
-join the `RoomRegister`, and a move treats them by their kind:
+If a room's pin moves from web1 to web2, a client that still streams from web1 would be separated
+from the others. So such exchanges join the `RoomRegister`, and a move treats them by their kind:
 
 - A stream is ended. That is a response with Server-Sent Events to a GET, or a gRPC call that goes
   on for a while.
