@@ -17,7 +17,7 @@ admitted admitted-totals answers backend-close backend-found backend-report back
 backend-state backend-survey backends-serving certificates change client-addresses
 configuration configuration-tables configuration-tried connections findings fitness orders outcomes
 events override-refused overrides-in-use probe program publications publications-late
-events-skipped publications-last
+events-skipped old-peer publications-last
 publications-received publications-start publications-wanted reach-answer reach-question
 rebalance-kind-progress rebalance-kinds-report rebalance-progress rebalance-report rebalance-stop
 rebalance-survey results-report results-survey retiring room sessions subscriptions time traffic

@@ -30,6 +30,7 @@ from meshlb.cluster.member_loop import Machine, MemberLoop
 from meshlb.cluster.membership.ended_members import ExitedMembers
 from meshlb.cluster.membership.known_members import forgotten_addresses
 from meshlb.cluster.membership.member_changes import MemberChanges, why_minority
+from meshlb.cluster.membership.old_peers import OLD_PEER
 from meshlb.cluster.membership.seeds import JoinAttempts, Seeds
 from meshlb.cluster.pins.initial_sync import SyncedPeers, TableSync
 from meshlb.cluster.pins.replicated_pins import PINS_MESSAGES, PinsMessage, ReplicatedPins
@@ -254,6 +255,7 @@ class Dispatcher(LinkEvents, TieWatch):
         self._timers = MembershipTimers(self._membership, loop, self._perform)
         self._pins.on_pulled.subscribe(self._check_sync)
         self.fitness.watch(self._resign_if_sick)
+        self.broadcasts.handle(OLD_PEER, self._receive_old_peer)
         self.broadcasts.handle(UNREACHED, self._receive_tie_report)
         self._keys.begin(self._on_keys_changed, lambda: self.send_to_all(self._keys.state))
 
@@ -481,6 +483,18 @@ class Dispatcher(LinkEvents, TieWatch):
     def on_old_peer(self, peer: Identity) -> None:
         """Note that an authenticated peer was refused because its release is too old."""
         self._table_sync.old_peers.add(peer.name, self._now())
+        self._post_old_peers([peer.name])
+
+    def _post_old_peers(self, names: Sequence[NodeName], to: NodeName | None = None) -> None:
+        """Keep other new nodes from founding a cluster next to that of the peers `names`."""
+        if names and not self._membership.voters:
+            self.best_effort.post(OLD_PEER, *names, to=to)
+
+    def _receive_old_peer(self, _sender: NodeName, name: NodeName) -> None:
+        # A link shows that the peer has been upgraded since.
+        is_upgraded = name == self._me.name or any(link.name == name for link in self.links.all())
+        if not (self._membership.voters or is_upgraded):
+            self._table_sync.old_peers.add(name, self._now())
 
     @property
     def old_peers(self) -> list[NodeName]:
@@ -506,6 +520,7 @@ class Dispatcher(LinkEvents, TieWatch):
                 link.name, link.peer.boot_id, am_synced=self.is_synced()
             )
             self._streak_gossip.expect(link.name)
+        self._post_old_peers(self.old_peers, to=link.name)
         self._feed_membership(swim.StreamOpened(link.name))
         link.send(self._keys.state)
         with Contained("overrides"):

@@ -1,6 +1,7 @@
 """Remembers the peers that this node has refused because their release is too old.
 
-Such a peer has proven that it holds the cluster's secret, so the cluster exists already.
+Such a peer has proven that it holds the cluster's secret, so the cluster exists already. A node
+that knows no voters tells its peers, because their seeds may not lead to the old peer.
 
 Spec: protocol/spec/handshake.md, H15.
 """
@@ -9,6 +10,10 @@ from typing import Final
 
 from meshlb.bounded import keep_newest
 from meshlb.model import NodeName
+from meshlb.wire.topics import Topic
+
+OLD_PEER: Final = Topic("old-peer", NodeName, in_lockdown=True)
+"""The name of a refused peer."""
 
 RECENT_S: Final = 30.0
 """How long a refusal is recent: longer than the wait between two dials and their timeouts."""
