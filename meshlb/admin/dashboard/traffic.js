@@ -56,9 +56,9 @@ function chart(title, format, timeLabels, lines) {
     element("div", { class: "plot" }, axis("values", [format(top), format(top / 2), "0"]), drawing, axis("times", timeLabels)));
 }
 
-// Says in a few words whose requests are counted. `older` lists the nodes whose release cannot report.
-function trafficScope({ counted, missing, older, this: thisNode }) {
-  const uncounted = Object.keys(missing).length + older.length;
+// Says in a few words whose requests are counted.
+function trafficScope({ counted, missing, this: thisNode }) {
+  const uncounted = Object.keys(missing).length;
   if (uncounted) return `${counted.length} of ${counted.length + uncounted} nodes`;
   if (counted.length > 1) return `all ${counted.length} nodes`;
   return counted[0] === thisNode ? "this node" : counted[0];

@@ -113,7 +113,7 @@ class Health:
             outages=outages,
             tls_files=self._outage_watch.tls_files,
             changes=recent_changes() if outages else (),  # They may explain an outage.
-            vote_storage_error=None if consensus is None else consensus.degraded,
+            vote_storage_error=None if consensus is None else consensus.rounds.degraded,
             # These are the absent voters from which this node must catch up before it serves.
             awaited_voters=() if consensus is None else consensus.consensus.awaited_voters,
             unusable_stores=[str(store) for store in member.directory.unusable_stores],
