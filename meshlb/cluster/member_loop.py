@@ -79,10 +79,10 @@ class Machine[E](ABC):
     def send_to_peers(self, effects: Sequence[E], now: float) -> Sequence[E]:
         """Send the messages among `effects` to peers; return the effects that answer clients."""
 
-    def answer_clients(self, answers: Sequence[E]) -> None:  # noqa: B027 (optional)
+    def answer_clients(self, answers: Sequence[E]) -> None:  # noqa: B027 - optional
         """Pass `answers`, which `send_to_peers` has returned, to the waiting clients."""
 
-    def end_round(self, now: float) -> None:  # noqa: B027 (optional)
+    def end_round(self, now: float) -> None:  # noqa: B027 - optional
         """Do any work that follows a round; not called if `decide` has skipped the round."""
 
     @abstractmethod

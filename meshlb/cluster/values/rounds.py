@@ -113,7 +113,6 @@ A client that has left meanwhile may have retried elsewhere, so its queued write
 `meshlb.redis.clients.liveness`."""
 
 UNCOMMITTED_EFFECTS_MAX: Final = 65_536
-
 UNWRITTEN_BYTES_MAX: Final = 128 * 1024 * 1024
 """The limits on what may wait for the disk: the number of effects plus their changed keys, and the
 bytes of values. Beyond them the node acts as if the disk were full.

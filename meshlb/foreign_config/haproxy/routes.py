@@ -554,12 +554,8 @@ class ListenerRoutes:
             # The request is gone by then, so treat all tests but `src` and `status` as unknown.
             context = replace(context, edited_tests_regex="^(?!src |status )")
 
-        for case in all_of(
-            [
-                precondition,
-                self._conditions.match_unless_allowed(line, section, allow_rules, context),
-            ]
-        ):
+        matched = self._conditions.match_unless_allowed(line, section, allow_rules, context)
+        for case in all_of([precondition, matched]):
             is_lost = not options or any(test.option in UNROUTABLE for test in case)
             # A response for certain paths also kept their requests from the backend.
             if is_lost and access.hides_path(line, tests_in([line], section.acls), case):
@@ -607,12 +603,8 @@ class ListenerRoutes:
             must_be_exact=True,
             match_effect=DENIES,
         )
-        for case in all_of(
-            [
-                precondition,
-                self._conditions.match_unless_allowed(line, section, allow_rules, context),
-            ]
-        ):
+        matched = self._conditions.match_unless_allowed(line, section, allow_rules, context)
+        for case in all_of([precondition, matched]):
             login_tests = [criterion for criterion in case if criterion.option == "login"]
             rate_tests = [criterion for criterion in case if criterion.option == "over"]
             # The other criteria say to which requests the login or the limit applies.

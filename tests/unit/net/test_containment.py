@@ -139,7 +139,7 @@ UNCONTAINED_TASKS = {
     "lifecycle/upgrade_start.py": {"self._end_for_successor"},
     "lifecycle/wiring.py": set(),
     "lifecycle/process.py": {"reactor.run", "supervision.run"},
-    "node/values.py": {"self.shared.run"},
+    "node/values.py": {"self.shared.rounds.run"},
 }  # fmt: skip
 
 
