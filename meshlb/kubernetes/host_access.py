@@ -138,6 +138,12 @@ class HostAccess:
             names: the Ingresses that ask for the host, the oldest first.
             owner: the only namespace that may use the host; empty if any may.
         """
+        reserved = {name: reason for name in names if (reason := self.why_reserved(host, name))}
+        others = [name for name in names if name not in reserved]
+        return reserved | self._conflicts_at(host, others, owner)
+
+    def _conflicts_at(self, host: str, names: Sequence[Name], owner: str) -> dict[Name, str]:
+        """Return those of `names` that lose `host` to another namespace; see `rejected_at`."""
         # An ACME solver is exempt if the host has no owner, or if it is in the Gateway's namespace.
         exempt_if_solver = (
             name for name in names if not owner or self._is_in_gateway_namespace(host, name)

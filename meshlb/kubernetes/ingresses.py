@@ -747,12 +747,7 @@ class IngressTranslator:
             key=lambda name: self._ingresses[name].age,
         )
         names.sort(key=lambda name: self._access.is_solver(host, name))  # ACME solvers go last.
-        rejected = {
-            name: reason for name in names if (reason := self._access.why_reserved(host, name))
-        }
-        rejected |= self._access.rejected_at(
-            host, [name for name in names if name not in rejected], owner
-        )
+        rejected = self._access.rejected_at(host, names, owner)
         ingresses = [self._ingresses[name] for name in names if name not in rejected]
 
         old = self._hosts.get(host)

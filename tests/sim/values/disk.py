@@ -141,7 +141,7 @@ class Disk:
 
 
 class Commits:
-    """A disk as `ReplicatedValues` commits to it; as `LmdbValues`."""
+    """A disk as `ValueRounds` commits to it; as `LmdbValues`."""
 
     size_bytes = uncommitted_bytes = 0
 

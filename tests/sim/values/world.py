@@ -14,6 +14,7 @@ from unittest.mock import patch
 from meshlb.cluster.values import replicated_values as values_module
 from meshlb.cluster.values import rounds
 from meshlb.cluster.values.replicated_values import ReplicatedValues, ValueSizeLimits
+from meshlb.cluster.values.rounds import ValueRounds
 from meshlb.core.consensus import (
     delegate,
     electorate,
@@ -117,7 +118,7 @@ class Stream:
         """What waits for the end of a cut."""
 
 
-class _WatchedValues(ReplicatedValues):
+class _WatchedRounds(ValueRounds):
     """Shows the host the effects that a node only logs or counts."""
 
     host: Host
@@ -167,10 +168,9 @@ class Host:
             is_flushed_late=world.is_flushed_late,
             is_behind=self.disk.is_behind,
         )
-        self.values = values = _WatchedValues(
+        watched = _WatchedRounds(
             self.machine,
             Commits(self.disk, is_flushed=self._is_flushed),  # type: ignore[arg-type]  # alike
-            room=ROOM,
             streams=self,  # type: ignore[arg-type]  # values only send and flush
             loop=SimLoop(world, partial(self._act, self.machine)),
             thread=self,  # type: ignore[arg-type]  # alike
@@ -178,7 +178,8 @@ class Host:
             on_ahead=ignore,
             wall_ms=world.wall_ms,
         )
-        values.host = self
+        watched.host = self
+        values = self.values = ReplicatedValues(watched, ROOM)
         values.rounds.on_voters.subscribe(
             lambda voters: world.after(world.delay_s, world.update_members)
         )

@@ -564,7 +564,6 @@ def test_a_delegated_write_ends_as_soon_as_its_delegate_is_lost(member, event) -
 
 @pytest.mark.parametrize("is_alone", [False, True])
 def test_a_member_is_alone_if_its_delegate_is(member, is_alone) -> None:
-    member.hear(C, Abstention(abstains=True, takes_records=True))
     member.abstain()
     member.read()
     (fetch,) = member.sent(DelegateAsk)
