@@ -103,7 +103,6 @@ async def run(
     try_to_copy_program(kept_program.begin)
     freeze_gc()
     handoff = NodeHandoff.from_environment()  # None unless an upgrade has started this process.
-    # A witness is a member that only votes.
     if handoff is not None or (settings.cluster and settings.cluster.witness):
         # No client waits for this process, so there is no need to put off the copying.
         try_to_copy_program(kept_program.complete)
@@ -282,7 +281,7 @@ async def _run_nodes(
 
     Returns:
         The new process if this one has to stand in for it towards the supervisor, else None;
-        and whether this process may keep the connections that could not move.
+        and whether it was upgraded, and so keeps the connections that could not move.
     """
     if settings.node.on_unusable_store is None:
         parts.nursery.start_soon(
@@ -323,7 +322,7 @@ async def _run_nodes(
             next_process = await parts.supervision.finish_handover(
                 successor.program, signal_channel
             )
-            return next_process, successor.supports_lingering
+            return next_process, True
         # The upgrade has failed, so join the cluster again with a new `Node`.
         parts.supervision.abort_handover()
 

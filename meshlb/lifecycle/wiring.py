@@ -3,9 +3,8 @@
 This is the only place where the proxy (`Serving`) and the cluster (`Mesh`) meet.
 
 Replicated values are the key-value pairs on which a majority of the voters agrees: Redis data,
-certificates and the pushed configuration. A witness is a member that votes, but serves no clients.
-A push applies one configuration file on all nodes. A claim asks the cluster to agree on a pin. A
-floating address is a virtual IP.
+certificates and the pushed configuration. A push applies one configuration file on all nodes. A
+claim asks the cluster to agree on a pin.
 
 `Contained`, `run_once` and `keep_running` log an exception as a bug in the named part, so that the
 rest of the node keeps running; `keep_running` also restarts that part.
@@ -448,7 +447,7 @@ class Node:
             previous_state=self.parts.state.redis,
         )
         if shared_values is not None:
-            shared_values.on_turning_away.subscribe(service.turn_clients_away)
+            shared_values.rounds.on_turning_away.subscribe(service.turn_clients_away)
         return service
 
     def _new_addresses(self) -> FloatingAddresses:
@@ -518,7 +517,9 @@ class Node:
             floating=self.addresses,
             absent_addresses=lambda: self.absent_addresses.hosts(),
             text_records=self.certificates.text_records,
-            refuses_redis=lambda: self.values is not None and self.values.shared.turns_clients_away,
+            refuses_redis=lambda: (
+                self.values is not None and self.values.shared.rounds.turns_clients_away
+            ),
             why_closed=lambda: why_closed(self.mesh, self.serving),
             why_degraded=lambda: self.readiness.why_lacking_values() or self.readiness.why_unfit(),
         )
@@ -641,7 +642,7 @@ class Node:
             keep(
                 "upgrades",
                 self.upgrade_start.replace_if_restored,
-                self.voting.shared.memory_restored,
+                self.voting.shared.rounds.memory_restored,
             )
         keep("upkeep of the stores", maintain_pin_store, self.store, self.mesh)
         keep("upkeep of the stores", forget_expired_pins, self.mesh)

@@ -86,8 +86,7 @@ def apply_notice(plane: DataPlane, notice: Notice) -> None:
         case KeepConnections():
             address_draining.keep_connections(plane)
         case CloseRooms(room_backends):
-            # A room is a session that many clients share; these rooms no longer belong at these
-            # backends.
+            # These rooms no longer belong at these backends.
             plane.room_connections.close_rooms(room_backends)
         case CloseSurplusTunnels(tunnel_count, kind):
             plane.surplus_closing.close(tunnel_count, ConnectionKind(kind))
@@ -136,11 +135,9 @@ async def run_command(
             await address_draining.drain_addresses(plane, hosts, timeout_s=timeout_s)
         case CutAddresses(hosts, delivery_s):
             await address_draining.cut_addresses(plane, hosts, delivery_timeout_s=delivery_s)
-        case SendConnections(_, timeout_s, will_linger):
+        case SendConnections(_, timeout_s):
             try:
-                await handover.send_connections(
-                    plane, channels, timeout_s=timeout_s, lingers=will_linger
-                )
+                await handover.send_connections(plane, channels, timeout_s=timeout_s)
             except HandOverError as error:
                 return str(error)
         case _:

@@ -1,7 +1,7 @@
 """Offers cheap checks by which a witness decides whether it has to load its monitoring.
 
-A witness is a member that votes, but serves no clients. It starts without the monitoring code, and
-loads that once its admin API gets a request, or a check finds something to report.
+A witness starts without the monitoring code, and loads that once its admin API gets a request, or a
+check finds something to report.
 """
 
 from typing import TYPE_CHECKING
@@ -39,7 +39,7 @@ class MemberParts:
     def has_disk_fault(self) -> bool:
         """Return whether votes cannot be saved, a store is damaged, or the disk hangs."""
         return bool(
-            (self.voting and self.voting.shared.degraded) or self.directory.unusable_stores
+            (self.voting and self.voting.shared.rounds.degraded) or self.directory.unusable_stores
         ) or any(
             # `fitness` knows which members are degraded; a diagnosis names the failed check and the
             # members.
