@@ -27,7 +27,7 @@ from meshlb.cli.exit_codes import (
     print_error,
 )
 from meshlb.net.admin_port import own_socket
-from meshlb.text.host_port import in_ascii, in_brackets
+from meshlb.text.host_port import in_ascii, in_brackets, split_port, with_scheme
 from meshlb.text.terminal import legible, legible_json
 from meshlb.version import UPGRADE_PATH, is_too_old
 
@@ -50,17 +50,25 @@ class ApiResponse(dict[str, object]):
         raise NodeRefusedError(f"not a meshlb admin API: its response has no `{name}`")
 
 
-def apply_tls_policy(context: ssl.SSLContext) -> ssl.SSLContext:
-    """Restrict a new context to the ciphers and versions that meshlb and `openssl.cnf` allow.
+def client_context(*, trusts_system: bool) -> ssl.SSLContext:
+    """Return a context with the ciphers and versions that meshlb and `openssl.cnf` allow.
 
-    Raises `CommandUsageError` if none is left.
+    It accepts the same CAs as a node. `ssl.create_default_context` would refuse those without
+    `keyUsage`, such as the CAs that a plain `openssl req -x509` makes.
+
+    Raises:
+        CommandUsageError: no cipher or version is left.
     """
     from meshlb.config.certificates.tls_policy import restricted
 
     try:
-        return restricted(context)
+        context = restricted(ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT))
     except ValueError as error:
         raise CommandUsageError(str(error)) from None
+    if trusts_system:
+        context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
+        context.load_default_certs()
+    return context
 
 
 class ClientTls(NamedTuple):
@@ -72,13 +80,11 @@ class ClientTls(NamedTuple):
 
     def context(self) -> ssl.SSLContext:
         """Return a TLS context with these files; raise `CommandUsageError` if one is unusable."""
+        context = client_context(trusts_system=self.ca is None)
         if self.ca is None:
             import certifi
 
-            context = apply_tls_policy(ssl.create_default_context())
             context.load_verify_locations(certifi.where())
-        else:
-            context = apply_tls_policy(ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT))
         if self.ca or self.cert:
             # This module is slow to import.
             from meshlb.config.certificates.loading import Authorities, load_certificate
@@ -166,7 +172,7 @@ class AdminClient:
         self._ssl_context: ssl.SSLContext | None = None
 
         scheme = "https" if any(self.tls) else "http"
-        url = address if "://" in address else f"{scheme}://{address}"
+        url = with_scheme(address, scheme)
         if address.startswith("unix:"):
             self._socket_path = address.removeprefix("unix:")
             if not _is_socket(self._socket_path):
@@ -205,14 +211,14 @@ class AdminClient:
         if bind_address.startswith("unix:"):
             return self._with_address(bind_address) if _is_socket(bind_address[5:]) else None
 
-        host, _, port = bind_address.rpartition(":")
+        host, port = split_port(bind_address)
         current_host = "127.0.0.1" if self._socket_path else self._host
-        if host in ("0.0.0.0", "[::]"):  # The node listens on all its addresses.
-            host = in_brackets(current_host)
+        if host in ("0.0.0.0", "::"):  # The node listens on all its addresses.
+            host = current_host
         elif _is_loopback(host) and not _is_loopback(current_host):
             return None  # That is the loopback interface of another machine.
         scheme = "https" if self._is_https else "http"
-        return None if port == "0" else self._with_address(f"{scheme}://{host}:{port}")
+        return None if port == "0" else self._with_address(f"{scheme}://{in_brackets(host)}:{port}")
 
     def _with_address(self, address: str) -> Self:
         return type(self)(

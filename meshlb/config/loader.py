@@ -179,7 +179,7 @@ def _parse_toml(text: str) -> dict[str, Any]:
     try:
         return tomllib.loads(text)
     except tomllib.TOMLDecodeError as error:
-        raise ConfigError([explain_syntax(error, text)]) from None
+        raise ConfigError([explain_syntax(error)]) from None
 
 
 def _merge_included_files(

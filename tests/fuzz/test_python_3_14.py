@@ -9,14 +9,24 @@ ROOT = Path(__file__).parents[2]
 NEW_BUILTINS = {"frozendict", "sentinel"}
 
 LIST_FILES = """
-import importlib, sys
+import ast, importlib, pathlib, sys
 sys.set_lazy_imports_filter(lambda *_: False)  # Python 3.14 ignores `__lazy_modules__`.
 import tests.contained_bugs
 from tests.fuzz.__main__ import TARGETS
 for name in TARGETS:
-    target = importlib.import_module(f"tests.fuzz.{name}")
-    for seed in [*target.seeds()][:3]:
-        target.check(seed)
+    importlib.import_module(f"tests.fuzz.{name}")
+
+# Some input may reach any import within a function.
+seen = {"meshlb.proxy._fast_path"}
+while names := {name for name in sys.modules if name.startswith("meshlb.")} - seen:
+    seen |= names
+    for name in names:
+        text = pathlib.Path(getattr(sys.modules[name], "__file__", None) or "/dev/null").read_text()
+        for function in ast.walk(ast.parse(text)) if "    from meshlb" in text else ():
+            if isinstance(function, ast.FunctionDef | ast.AsyncFunctionDef):
+                for node in ast.walk(function):
+                    if isinstance(node, ast.ImportFrom) and "_fast_path" not in ast.unparse(node):
+                        exec(ast.unparse(node), {})
 for module in [*sys.modules.values()]:
     print(getattr(module, "__file__", ""))
 """

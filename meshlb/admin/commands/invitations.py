@@ -7,6 +7,11 @@ The member that `meshlb join` asks returns its configuration files, encrypted wi
 the token, the response is useless.
 """
 
+__lazy_modules__ = [
+    "cryptography.hazmat.primitives.serialization",
+    "meshlb.config.certificates.formats",
+]
+
 import base64
 import hmac
 import os
@@ -18,7 +23,7 @@ from typing import Any, Final, NamedTuple
 
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
-lazy from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
+from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
 from meshlb.config import Settings, includes, paths
 from meshlb.config.attached_files import (
@@ -27,6 +32,7 @@ from meshlb.config.attached_files import (
     per_node_tls_files,
     unpushed_redis_tls_files,
 )
+from meshlb.config.certificates.formats import keys_in
 from meshlb.config.credential_files import TOKEN, digest_of, history_path
 from meshlb.config.loader import read_content
 from meshlb.config.schema import ClusterSettings
@@ -35,7 +41,6 @@ from meshlb.files.foreign_paths import open_to_read
 from meshlb.store.files import keyring_file
 from meshlb.wire.seal import cluster_label
 from meshlb.wire.topics import PayloadCodec
-lazy from meshlb.config.certificates.formats import keys_in
 
 TOKEN_LIFETIME_S: Final = 3_600
 

@@ -13,8 +13,8 @@ import enum
 import glob
 import os
 import re
+import secrets
 import struct
-import tempfile
 from collections import Counter
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
@@ -29,6 +29,7 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 from meshlb.cli.exit_codes import CommandUsageError
 from meshlb.errors import WireError
+from meshlb.files.atomic_writes import fsync_directory, replacing
 from meshlb.wire import backup
 from meshlb.wire.codec import decode
 
@@ -121,8 +122,8 @@ def read_frames(file: IO[bytes], key: bytes) -> Iterator[tuple[bytes, bytes]]:
 def verify(file: IO[bytes], key: bytes) -> Counter[str]:
     """Read and check the whole backup, and raise `ArchiveError` if anything is wrong.
 
-    Return the numbers of its overrides (under the key "orders"), pins (stick-table entries),
-    values (Redis keys) and files.
+    Return the numbers of its overrides (under the key "orders"), pins, values (Redis keys) and
+    files.
     """
     counts = Counter(orders=0, pins=0, values=0)
     try:
@@ -188,8 +189,8 @@ def refuse_to_overwrite_config(path: Path, key: bytes) -> None:
 def refuse_to_overwrite_sessions(path: Path, key: bytes) -> None:
     """Raise an error unless the file at `path` is missing, empty, or a backup without sessions.
 
-    Call this if the new backup has no sessions: neither stick-table entries nor Redis data. A
-    cluster that has lost them all should not replace the backup that still has them.
+    Call this if the new backup has no sessions: neither pins nor Redis data. A cluster that has
+    lost them all should not replace the backup that still has them.
     """
     if not path.exists() or not path.stat().st_size:
         return
@@ -208,23 +209,11 @@ def atomic_replace(path: Path) -> Iterator[IO[bytes]]:
     """Yield a temporary file of mode 600; after the block, flush it and rename it to `path`."""
     if os.path.lexists(path) and not _is_replaceable(path):
         raise CommandUsageError(f"{path} exists, and is not an earlier backup; choose another name")
-    descriptor, temporary_path = tempfile.mkstemp(".partial", f".{path.name}.", path.parent)
-    try:
-        with open(descriptor, "wb") as file:
-            yield file
-            file.flush()
-            os.fsync(descriptor)
-        os.replace(temporary_path, path)
-    finally:
-        Path(temporary_path).unlink(missing_ok=True)
-
-    # Make the rename durable.
+    # Other users may write to the folder, so they must not be able to guess this name.
+    with replacing(path, path.with_name(f".{path.name}.{secrets.token_hex(8)}.partial")) as file:
+        yield file
     with suppress(OSError):  # Not every folder can be read or flushed.
-        folder_descriptor = os.open(path.parent, os.O_RDONLY)
-        try:
-            os.fsync(folder_descriptor)
-        finally:
-            os.close(folder_descriptor)
+        fsync_directory(path.parent)
 
 
 def _is_replaceable(path: Path) -> bool:

@@ -116,9 +116,8 @@ def run_all_checks(settings: Settings, config: Path, responses: NodeResponses) -
     yield from check_clock()
     yield from check_rotated_secret(settings, config, responses.keys)
 
-    # If the node has peers and all voters (the members that count towards the majority) are alive,
-    # an unreachable `join` address is just that of a former machine. `[""]` makes the test fail if
-    # no voters are known.
+    # If the node has peers and all voters are alive, an unreachable `join` address is just that of
+    # a former machine. `[""]` makes the test fail if no voters are known.
     alive = {member.name for member in responses.members if member.state == "alive"}
     are_all_voters_alive = alive.issuperset(responses.status.voters or [""])
     if len(alive) <= 1 or not are_all_voters_alive:
@@ -238,8 +237,7 @@ def check_c_extension(status: StatusView) -> Iterator[Finding]:
 def check_openssl_access(settings: Settings, status: StatusView) -> Iterator[Finding]:
     """Report a node with TLS whose Python does not let it call OpenSSL's functions.
 
-    If no node runs, or it is of release 0.2 and does not report this, examine this command's
-    Python.
+    If no node runs, examine this command's Python.
     """
     serves_tls = any(listener.tls is not None for listener in settings.listeners)
     node_openssl = status.openssl
@@ -253,8 +251,8 @@ def check_openssl_access(settings: Settings, status: StatusView) -> Iterator[Fin
         cost += ", and TLS sessions resume only where they began"
     yield doctor_finding(
         f"{python} hides OpenSSL's functions, so {cost} ({reason})",
-        "install meshlb with a Python that uses the system's OpenSSL 3, such as Debian's"
-        " /usr/bin/python3 (with uv: `--python /usr/bin/python3`), then restart the node",
+        "install one of meshlb's packages, or use a Python that is linked dynamically with OpenSSL"
+        " 3, such as conda-forge's; then restart the node",
     )
 
 

@@ -29,9 +29,9 @@ lazy from meshlb.config import Settings, json_schema, load, required_lines
 lazy from meshlb.config.drafts import DraftPath, recover
 lazy from meshlb.config.loader import read_merged_document
 lazy from meshlb.errors import ConfigError, ListenError
+lazy from meshlb.files.atomic_writes import fsync_directory
 lazy from meshlb.net.start_progress import StartProgress
 lazy from meshlb.node.listening import check_bindable, missing_addresses
-lazy from meshlb.store.files import fsync_directory
 
 SYSTEMD_UNIT: Final = "meshlb.service"
 

@@ -7,9 +7,8 @@ knows that id, so it outranks the cookie. `SessionFinder.find` therefore has two
 
 This module only reads pins; `backend_chooser`, `pin_keeper` and `issued_keys` make them.
 
-A room is a session whose key many clients share (`shared = true`), such as a document's name. Pools
-that have the same backends can share sessions (`KeyRule.related_pools`): a client without a session
-in one of them follows its session in another.
+Pools that have the same backends can share sessions (`KeyRule.related_pools`): a client without a
+session in one of them follows its session in another.
 
 Spec: protocol/spec/pins.md; docs/stickiness.md describes it for users.
 """
@@ -29,7 +28,8 @@ from meshlb.core.affinity.keys.rule_order import (
 from meshlb.core.affinity.keys.session_key import KeyRule, extract_key, key_in_target
 from meshlb.core.affinity.learning.issued_session_ids import has_id_parameter, looks_issued
 from meshlb.core.affinity.pins.lockout import pin_until_grace_ends
-from meshlb.core.affinity.pins.table import StickTable, change_count_of
+from meshlb.core.affinity.pins.table import StickTable
+from meshlb.core.pins.change_counters import change_count_of
 from meshlb.core.pins.pin import MS_PER_S, Pin
 from meshlb.core.protocols.http.forwarded import parse_address
 from meshlb.core.protocols.http.request import RequestHead, find_further_cookies

@@ -8,7 +8,7 @@ The methods are called in this order:
 
 An old process lingers to serve the connections that could not move. From then on it is one of the
 node's "earlier processes"; see `earlier_processes`. A data plane is the part of a process that
-proxies traffic, and a room is a session that many clients share.
+proxies traffic.
 """
 
 import gc
@@ -109,24 +109,19 @@ class ServingHandover:
             # Rooms are not compared with the stick table during a pause, so catch up on that.
             self._rooms.review_all()
 
-    async def send_connections(
-        self, sockets: Sequence[socket], *, timeout_s: float, lingers: bool = False
-    ) -> list[str]:
+    async def send_connections(self, sockets: Sequence[socket], *, timeout_s: float) -> list[str]:
         """Hand over all connections after `pause`, and return the errors.
 
         Args:
             sockets: lead to the processes that receive the connections; at least as many as this
                 node has processes that accept clients.
             timeout_s: how long requests in progress may take to end.
-            lingers: whether `linger` follows, for the connections that cannot move.
         """
         if self._workers.worker_count:
-            return await self._workers.send_connections(
-                sockets, timeout_s=timeout_s, lingers=lingers
-            )
+            return await self._workers.send_connections(sockets, timeout_s=timeout_s)
         channels = [FdChannel(sock) for sock in sockets]
         error = await run_command(
-            self._own_plane, SendConnections(len(sockets), timeout_s, lingers), channels
+            self._own_plane, SendConnections(len(sockets), timeout_s), channels
         )
         return [error] if error else []
 
