@@ -16,6 +16,7 @@ from typing import Any, Final, NamedTuple, Self
 from urllib.parse import quote, unquote, urlencode, urlsplit
 
 import click
+lazy import certifi
 
 from meshlb import __version__
 from meshlb.cli.exit_codes import (
@@ -30,6 +31,8 @@ from meshlb.net.admin_port import own_socket
 from meshlb.text.host_port import in_ascii, in_brackets, split_port, with_scheme
 from meshlb.text.terminal import legible, legible_json
 from meshlb.version import UPGRADE_PATH, is_too_old
+lazy from meshlb.config.certificates.loading import Authorities, load_certificate
+lazy from meshlb.config.certificates.tls_policy import restricted
 
 PREVIEW_PATH: Final = "/v1/configuration/preview"
 """The path for a dry run of a configuration change."""
@@ -59,8 +62,6 @@ def client_context(*, trusts_system: bool) -> ssl.SSLContext:
     Raises:
         CommandUsageError: no cipher or version is left.
     """
-    from meshlb.config.certificates.tls_policy import restricted
-
     try:
         context = restricted(ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT))
     except ValueError as error:
@@ -82,13 +83,8 @@ class ClientTls(NamedTuple):
         """Return a TLS context with these files; raise `CommandUsageError` if one is unusable."""
         context = client_context(trusts_system=self.ca is None)
         if self.ca is None:
-            import certifi
-
             context.load_verify_locations(certifi.where())
         if self.ca or self.cert:
-            # This module is slow to import.
-            from meshlb.config.certificates.loading import Authorities, load_certificate
-
             try:
                 if self.ca is not None:
                     Authorities(self.ca).load(context)

@@ -6,6 +6,8 @@ no effect, so a migrated file means the same. Its other lines stay as they are.
 Those releases also read UTF-16, and certificates and keys in base64 or as a JSON string.
 """
 
+__lazy_modules__ = ["tomlkit"]
+
 import base64
 import codecs
 import os
@@ -14,7 +16,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
 
-lazy import tomlkit
+import tomlkit
 
 from meshlb.config import paths
 from meshlb.config.includes import matching_names, parse_or_empty

@@ -4,6 +4,8 @@ This handles credentials, paging and errors for objects of any kind. See
 https://kubernetes.io/docs/reference/using-api/api-concepts/.
 """
 
+__lazy_modules__ = ["meshlb.config.certificates.loading"]
+
 import json
 import os
 import random
@@ -18,6 +20,7 @@ import httpx
 import trio
 
 from meshlb import __version__
+from meshlb.config.certificates.loading import Authorities, trusting
 from meshlb.config.loader import read_token
 from meshlb.config.schema import KubernetesSettings
 from meshlb.errors import MeshlbError
@@ -239,8 +242,6 @@ class Api:
 
     def _read_ca_digests(self) -> frozenset[bytes]:
         """Return the fingerprints of the CAs in the CA file; empty without a usable file."""
-        from meshlb.config.certificates.loading import Authorities
-
         try:
             return Authorities(self._ca_file).digests if self._ca_file else frozenset()
         except ValueError:
@@ -260,8 +261,6 @@ class Api:
                     "this node does not run in a pod; set `api`, `token_file` and `ca_file` in"
                     " [kubernetes]"
                 )
-            from meshlb.config.certificates.loading import trusting
-
             self._ca_digests = self._read_ca_digests()
             try:
                 # Make a TLS context that verifies the server with the CAs in this file.

@@ -89,11 +89,13 @@ from meshlb.store.files import standalone_secret
 from meshlb.wire.seal import Keyring, cluster_label
 from meshlb.workers.supervisor import Supervisor
 from meshlb.workers.worker_process import WorkerSpawner
+lazy from meshlb.node.addresses.new_addresses import NewAddressCheck
+lazy from meshlb.node.config.common_file import PushParticipant, push_record_file
+lazy from meshlb.node.config.pushing import ConfigPusher
+lazy from meshlb.node.config.rotations import CredentialRotator
+lazy from meshlb.node.values import NodeValues
 
 if TYPE_CHECKING:
-    from meshlb.node.config.pushing import ConfigPusher
-    from meshlb.node.config.rotations import CredentialRotator
-    from meshlb.node.values import NodeValues
     from meshlb.redis.upgrade.client_handover import ParkedClient
 
 
@@ -346,8 +348,6 @@ class Node:
             redis_settings is None or not redis_settings.sessions
         ):
             return None
-        from meshlb.node.values import NodeValues
-
         folder = self.parts.directory.path
         reactor = self.parts.reactor
         return NodeValues(
@@ -378,10 +378,6 @@ class Node:
         cluster = self.settings.cluster
         if cluster is None or cluster.witness or values is None:
             return None
-        from meshlb.node.addresses.new_addresses import NewAddressCheck
-        from meshlb.node.config.common_file import PushParticipant, push_record_file
-        from meshlb.node.config.pushing import ConfigPusher
-
         folder = self.parts.directory.path
         pushed_config = PushParticipant(
             self.mesh,
@@ -397,8 +393,6 @@ class Node:
     def _new_rotator(self, values: NodeValues | None) -> CredentialRotator | None:
         if self.config_pusher is None or values is None:
             return None
-        from meshlb.node.config.rotations import CredentialRotator
-
         pushed_config = self.config_pusher.participant
         return CredentialRotator(
             self.mesh, pushed_config, values=values.shared, reloader=self.reloader

@@ -22,6 +22,7 @@ from meshlb.core.monitoring.webhook_outbox import PostFailure
 from meshlb.net.requests_trust import TrustingAdapter
 from meshlb.text.http_dates import unix_time_of
 from meshlb.text.saved_files import text_of
+lazy from meshlb.net import mail_client
 
 TIMEOUT_S: Final = 5.0
 """How long the receiver may take to accept the connection, and with HTTP to send anything."""
@@ -100,8 +101,6 @@ def ping(settings: WebhookSettings) -> PostFailure | None:
 def _send_mail(
     settings: WebhookSettings, url: str, text: str, only: tuple[str, ...]
 ) -> PostFailure | None:
-    from meshlb.net import mail_client
-
     try:
         tls = trusting(settings.ca_file)
         refused = mail_client.send(

@@ -39,6 +39,7 @@ from meshlb.store.values.clock_file import CLOCK_FILE, migrated_time
 from meshlb.store.values.lmdb_values import VALUES_FOLDER, open_values
 from meshlb.views import ValuesView
 from meshlb.wire.seal import Keyring
+lazy from meshlb.redis.transactions.multi_key_commit import client_value_bytes
 
 SYNC_EVERY_S: Final = 1.0
 """How often values are flushed with `flush = "second"`.
@@ -114,9 +115,6 @@ class NodeValues:
 
         quota = NO_QUOTA
         if redis_settings:
-            # A node without the Redis port need not load this module.
-            from meshlb.redis.transactions.multi_key_commit import client_value_bytes
-
             quota = ValueSizeLimits(
                 redis_settings.max_total_bytes, redis_settings.max_value_bytes, client_value_bytes
             )

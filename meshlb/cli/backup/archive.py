@@ -9,6 +9,8 @@ frame holds the letter of its `Section` and a record of `meshlb.wire.backup`. Th
 `END`, so truncation is noticed too. Numbers are big-endian.
 """
 
+__lazy_modules__ = ["meshlb.admin.commands.invitations", "meshlb.config.stored_files"]
+
 import enum
 import glob
 import os
@@ -21,20 +23,19 @@ from contextlib import contextmanager, suppress
 from hashlib import blake2b
 from itertools import chain, count, islice, takewhile
 from pathlib import Path
-from typing import IO, TYPE_CHECKING, Final
+from typing import IO, Final
 
 import click
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
+from meshlb.admin.commands.invitations import InvitationFiles, unpack_files
 from meshlb.cli.exit_codes import CommandUsageError
+from meshlb.config.stored_files import migrated_files
 from meshlb.errors import WireError
 from meshlb.files.atomic_writes import fsync_directory, replacing
 from meshlb.wire import backup
 from meshlb.wire.codec import decode
-
-if TYPE_CHECKING:
-    from meshlb.admin.commands.invitations import InvitationFiles
 
 MAGIC: Final = b"meshlb backup\n"
 VERSION: Final = 1
@@ -152,10 +153,6 @@ def read_config_files(file: IO[bytes], key: bytes) -> InvitationFiles | None:
     parts = [part for _, part in takewhile(lambda frame: frame[0] == Section.FILES, frames)]
     if not parts:
         return None
-    # These are slow to import.
-    from meshlb.admin.commands.invitations import unpack_files
-    from meshlb.config.stored_files import migrated_files
-
     files = unpack_files(b"".join(parts))
     contents = {name: content for name, (_, content) in files.content.items()}
     migrated = migrated_files(contents, main=files.config)

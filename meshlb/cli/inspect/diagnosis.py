@@ -45,6 +45,7 @@ from meshlb.store.state_folders import IN_USE_FILE, is_in_use, known_folders
 from meshlb.text.host_port import split_port
 from meshlb.text.name_lists import shortened_list
 from meshlb.views import KeyView, MemberView, StatusView
+lazy from meshlb.wire.seal import key_id_of
 
 RESERVED_DESCRIPTORS: Final = 1_000
 """The file descriptors that a node needs in addition to those for its clients."""
@@ -392,8 +393,6 @@ def check_rotated_secret(
     settings: Settings, config: Path, keys: Iterable[KeyView]
 ) -> Iterator[Finding]:
     """Report if the configuration lacks the secret that the cluster uses since a rotation."""
-    from meshlb.wire.seal import key_id_of
-
     cluster = settings.cluster
     key_ids_in_use = {key.id for key in keys if key.sealing}  # The node encrypts with these.
     if cluster is not None and key_ids_in_use - {

@@ -19,10 +19,12 @@ slow that too much waits for it, or if the consensus finds that others would wai
 Spec: protocol/spec/values.md.
 """
 
+__lazy_modules__ = ["meshlb.core.consensus.agreement", "meshlb.store.values.lmdb_values"]
+
 import math
 from abc import abstractmethod
 from collections.abc import Callable, Iterable, Sequence
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import structlog
 import trio
@@ -33,6 +35,7 @@ from meshlb.cluster.pins.interfaces import Streams
 from meshlb.cluster.values.disk_sensor import HUNG_S, DiskSensor
 from meshlb.core.clock.expiries import ClockStep, StoredTime, TimeFrame
 from meshlb.core.clock.ticks import next_tick
+from meshlb.core.consensus.agreement import Agreement
 from meshlb.core.consensus.events import (
     ChangeDone,
     ChangeFailed,
@@ -64,11 +67,8 @@ from meshlb.logs.bugs import report_bug
 from meshlb.model import NodeName
 from meshlb.net.containment import Contained
 from meshlb.net.job_thread import JobThread
+from meshlb.store.values.lmdb_values import LmdbValues
 from meshlb.wire.values import LeaseEnd
-
-if TYPE_CHECKING:
-    from meshlb.core.consensus.agreement import Agreement
-    from meshlb.store.values.lmdb_values import LmdbValues
 
 EVENTS_PER_ROUND_MAX: Final = 64
 """The number of events that one round handles; the next round handles the others, after other tasks

@@ -12,7 +12,7 @@ them over the nodes. A duty is work that a node with a fault leaves to healthier
 import re
 from collections.abc import Iterator, Mapping
 from itertools import product
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from prometheus_client.core import Metric
 
@@ -46,9 +46,7 @@ from meshlb.text.terminal import legible
 from meshlb.upstream.backend import is_endpoint
 from meshlb.upstream.session_meter import SESSION_KINDS, MoveReason
 from meshlb.views import SyncView
-
-if TYPE_CHECKING:
-    from meshlb.cluster.values.replicated_values import ReplicatedValues
+lazy from meshlb.cluster.values.replicated_values import ReplicatedValues
 
 DEFINITIONS: Final = """
 gauge meshlb_build_info{version}: Always 1; the label is the version of meshlb.

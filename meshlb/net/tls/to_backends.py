@@ -3,6 +3,8 @@
 The latest TLS session of each backend is kept, so that the next handshake can resume it.
 """
 
+__lazy_modules__ = ["meshlb.config.certificates.loading", "meshlb.config.certificates.tls_policy"]
+
 import copy
 import math
 import os
@@ -21,6 +23,8 @@ import trio
 
 from meshlb.bounded import cache, keep_newest
 from meshlb.config.certificates.dates import EXPIRY_WARNING_PERIOD, warning_period
+from meshlb.config.certificates.loading import Authorities, load_certificate
+from meshlb.config.certificates.tls_policy import restricted
 from meshlb.config.schema import PoolTlsSettings
 from meshlb.errors import ConfigError, UpstreamError
 from meshlb.model import Address
@@ -405,9 +409,6 @@ def _files_of_system_cas() -> Iterator[os.stat_result]:
 
 def _new_context(settings: PoolTlsSettings, *, is_http2: bool) -> _BackendContext:
     """Build a new context for backends from the files and options in `settings`."""
-    from meshlb.config.certificates.loading import Authorities, load_certificate
-    from meshlb.config.certificates.tls_policy import restricted
-
     authorities = None if settings.ca is None else Authorities(settings.ca)
     context = restricted(_BackendContext(ssl.PROTOCOL_TLS_CLIENT), settings.min_version)
     if is_http2:

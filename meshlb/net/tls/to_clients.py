@@ -19,6 +19,13 @@ A `pair` is the settings of one certificate and its key. `direct_openssl()` give
 functions of OpenSSL that Python's `ssl` lacks; it is None if this Python cannot call them.
 """
 
+__lazy_modules__ = [
+    "meshlb.config.certificates",
+    "meshlb.config.certificates.loading",
+    "meshlb.config.certificates.tls_policy",
+    "meshlb.net.tls.made_certificates",
+]
+
 import functools
 import hashlib
 import socket
@@ -33,6 +40,14 @@ from weakref import WeakKeyDictionary
 import structlog
 
 from meshlb.bounded import keep_newest
+from meshlb.config.certificates import loading
+from meshlb.config.certificates.loading import (
+    load_certificate,
+    read_certificates,
+    read_site_certificate,
+    served_names,
+)
+from meshlb.config.certificates.tls_policy import allowed_params, restricted
 from meshlb.config.schema import CertificateSettings, TlsSettings
 from meshlb.config.schema.client_checks import (
     ClientCheckParams,
@@ -69,6 +84,7 @@ from meshlb.net.tls.client_checks import (
     client_cert_policy_for,
     prevent_resumption,
 )
+from meshlb.net.tls.made_certificates import as_file, is_made_here, placeholder, proof, self_signed
 from meshlb.net.tls.openssl import ClientHelloFields, NativeTlsCallbacks, OpenSsl, fail_closed
 from meshlb.net.tls.resumption_trial import can_resume_across
 from meshlb.net.tls.site_contexts import SiteContexts
@@ -663,8 +679,6 @@ class ServerTls:
 
     def _load_site_certificate(self, path: Path) -> Candidate[ListenerContext]:
         """Load a site's certificate and key from the file at `path`, and build its context."""
-        from meshlb.config.certificates.loading import read_site_certificate
-
         context = _empty_context()
         context.chain = read_site_certificate(path, context)
         pair = CertificateSettings.model_construct(cert=path, key=path)
@@ -684,8 +698,6 @@ class ServerTls:
     def _challenge_context(self, name: str) -> ssl.SSLContext | None:
         """Return the context that answers the pending ACME challenge for `name`, or None."""
         if name not in self._challenge_contexts and name in self._challenges:
-            from meshlb.net.tls.made_certificates import as_file, proof
-
             with as_file(proof(*self._challenges[name])) as path:
                 context = _context_with_certificate(
                     CertificateSettings.model_construct(cert=path, key=path)
@@ -700,8 +712,6 @@ class ServerTls:
 
     def _apply_settings(self, context: ListenerContext) -> ListenerContext:
         """Apply the listener's settings to a context that has its certificate."""
-        from meshlb.config.certificates.tls_policy import allowed_params
-
         params = allowed_params(self._settings.min_version, is_server=True)
         context.minimum_version = params.versions[0]
         if self._protocols:
@@ -730,9 +740,6 @@ class ServerTls:
 
 def _candidate(context: ListenerContext, pair: CertificateSettings) -> Candidate[ListenerContext]:
     """Return `context` with the properties of its certificate by which it is chosen."""
-    from meshlb.config.certificates import loading
-    from meshlb.net.tls.made_certificates import is_made_here
-
     leaf = context.chain[0]
     served_names = loading.served_names(leaf)
     return Candidate(
@@ -756,9 +763,6 @@ def _acme_pairs(
     acme = settings.acme
     if acme is None:
         return []
-    from meshlb.config.certificates.loading import read_certificates, served_names
-    from meshlb.net.tls.made_certificates import as_file, self_signed
-
     # `ident` is a hash of the CA and the names in these ACME settings.
     pairs = [*issued.pairs.get(acme.ident, ())]
     paths = [files.enter_context(as_file(pair)) for pair in pairs]
@@ -777,8 +781,6 @@ def _self_signed_pair(files: ExitStack) -> CertificateSettings:
 
     It is a file in memory, which can be used until `files` is closed.
     """
-    from meshlb.net.tls.made_certificates import as_file, placeholder
-
     path = files.enter_context(as_file(placeholder()))
     return CertificateSettings.model_construct(cert=path, key=path)
 
@@ -801,8 +803,6 @@ def _pending_challenges(issued: IssuedCertificates) -> dict[str, tuple[str, byte
 
 def _context_with_certificate(pair: CertificateSettings) -> ListenerContext:
     """Return a context with the certificate `pair`, but without the listener's settings."""
-    from meshlb.config.certificates.loading import load_certificate
-
     context = _empty_context()
     context.chain = load_certificate(context, pair.cert, pair.key)
     return context
@@ -810,8 +810,6 @@ def _context_with_certificate(pair: CertificateSettings) -> ListenerContext:
 
 def _empty_context() -> ListenerContext:
     """Return a context with the options that all listeners share, and no certificate yet."""
-    from meshlb.config.certificates.tls_policy import restricted
-
     context = restricted(ListenerContext(ssl.PROTOCOL_TLS_SERVER))
     # All allowed ciphers are secure, so let the client choose: it knows which one is fast on its
     # processor.
