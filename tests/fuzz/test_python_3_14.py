@@ -17,11 +17,12 @@ for name in TARGETS:
     importlib.import_module(f"tests.fuzz.{name}")
 
 # Some input may reach any import within a function.
-seen = {"meshlb.proxy._fast_path"}
+seen = set()
 while names := {name for name in sys.modules if name.startswith("meshlb.")} - seen:
     seen |= names
     for name in names:
-        text = pathlib.Path(getattr(sys.modules[name], "__file__", None) or "/dev/null").read_text()
+        file = pathlib.Path(sys.modules[name].__file__)
+        text = file.read_text() if file.suffix == ".py" else ""
         for function in ast.walk(ast.parse(text)) if "    from meshlb" in text else ():
             if isinstance(function, ast.FunctionDef | ast.AsyncFunctionDef):
                 for node in ast.walk(function):
