@@ -10,12 +10,13 @@ import math
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack, closing
 from functools import partial
-from typing import TYPE_CHECKING, Final, cast
+from typing import Final, cast
 
 import structlog
 import trio
 from hypercorn.app_wrappers import ASGIWrapper
 from hypercorn.config import Config
+from hypercorn.events import Closed
 from hypercorn.trio.tcp_server import TCPServer
 from hypercorn.trio.worker_context import WorkerContext
 from hypercorn.typing import ASGIFramework, ConnectionState
@@ -33,9 +34,7 @@ from meshlb.net.admin_port.local_users import is_root_or_own_user
 from meshlb.net.containment import keep_running, run_once
 from meshlb.net.sockets.accepting import accept_streams
 from meshlb.net.sockets.strangers import Strangers
-
-if TYPE_CHECKING:
-    from meshlb.net.admin_port.tls import AdminTls, TlsStream
+lazy from meshlb.net.admin_port.tls import AdminTls, TlsStream
 
 UNAUTHENTICATED_MAX: Final = 512
 """The most connections without an operator's request in progress; a further one evicts the one that
@@ -175,6 +174,17 @@ async def _report_bugs(app: ASGIApp, scope: Scope, receive: Receive, send: Send)
         raise
 
 
+class _HttpServer(TCPServer):
+    """Serves one connection, and takes the end of the client's input for a disconnect.
+
+    Hypercorn takes it for a half-close, and would go on with a search that nobody waits for.
+    """
+
+    async def _read_data(self) -> None:
+        await super()._read_data()
+        await self.protocol.handle(Closed())
+
+
 async def serve(
     settings: AdminSettings,
     app: ASGIApp,
@@ -210,7 +220,7 @@ async def serve(
         if (opened_stream := await connection.handshake(tls())) is not None:
             # In spite of its annotation, Hypercorn takes any stream that has a socket.
             http_stream = cast("trio.SSLStream[trio.SocketStream]", opened_stream)
-            await TCPServer(hypercorn_app, config, context, ConnectionState({}), http_stream)
+            await _HttpServer(hypercorn_app, config, context, ConnectionState({}), http_stream)
 
     async def serve_connection(stream: trio.SocketStream) -> None:
         CONNECTION.set(stream.socket)

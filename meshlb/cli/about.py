@@ -1,6 +1,7 @@
 """`meshlb help` and `meshlb version`, which are like `--help` and `--version`."""
 
 import sys
+lazy import ssl
 
 import click
 
@@ -16,8 +17,6 @@ def version_line() -> str:
 @click.command()
 def version() -> None:
     """Show the version of this program."""
-    import ssl
-
     click.echo(version_line())
     # `--version` stays one line, because a running node parses it before an upgrade.
     click.echo(f"Python {sys.version.split()[0]}, {ssl.OPENSSL_VERSION}")

@@ -11,7 +11,6 @@ import contextlib
 import signal
 from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING
 
 import structlog
 import trio
@@ -64,9 +63,10 @@ from meshlb.node.upgrade.upgrading import (
 from meshlb.records import generate_constructors
 from meshlb.store import Owner, open_pins
 from meshlb.workers.worker_process import WorkerSpawner
-
-if TYPE_CHECKING:
-    from meshlb.admin.parts import AdminParts
+lazy from meshlb.admin.parts import AdminParts
+lazy from meshlb.node.disk.damaged_files import set_damaged_files_aside
+lazy from meshlb.node.disk.damaged_stores import replace_damaged_stores
+lazy from meshlb.workers.upgrade.warm_up import warm_up
 
 SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGUSR2)
 
@@ -103,7 +103,6 @@ async def run(
     try_to_copy_program(kept_program.begin)
     freeze_gc()
     handoff = NodeHandoff.from_environment()  # None unless an upgrade has started this process.
-    # A witness is a member that only votes.
     if handoff is not None or (settings.cluster and settings.cluster.witness):
         # No client waits for this process, so there is no need to put off the copying.
         try_to_copy_program(kept_program.complete)
@@ -217,16 +216,12 @@ async def _wait_for_usable_stores(settings: Settings, config: ConfigFile) -> boo
         return True
     if (directory := directory_of_last_run(settings, config.path)) is None:
         return True
-    from meshlb.node.disk.damaged_stores import replace_damaged_stores
-
     cluster = ClusterOptions.of(settings.cluster)
     return await replace_damaged_stores(node.name, cluster, directory, on_wait)
 
 
 async def _prepare_takeover(settings: Settings, config: ConfigFile, spawner: WorkerSpawner) -> None:
     """Do the slow parts of a start while the previous process still serves."""
-    from meshlb.workers.upgrade.warm_up import warm_up
-
     refuse_upgrade_without_folder(settings, config.path)
     if workers_wanted(settings):
         await spawner.load()
@@ -282,7 +277,7 @@ async def _run_nodes(
 
     Returns:
         The new process if this one has to stand in for it towards the supervisor, else None;
-        and whether this process may keep the connections that could not move.
+        and whether it was upgraded, and so keeps the connections that could not move.
     """
     if settings.node.on_unusable_store is None:
         parts.nursery.start_soon(
@@ -297,8 +292,6 @@ async def _run_nodes(
         )
         try:
             if parts.directory.on_unusable == "empty":
-                from meshlb.node.disk.damaged_files import set_damaged_files_aside
-
                 set_damaged_files_aside(parts.directory.path, cluster.name if cluster else None)
             node = Node(settings, store, parts)
             try:
@@ -323,7 +316,7 @@ async def _run_nodes(
             next_process = await parts.supervision.finish_handover(
                 successor.program, signal_channel
             )
-            return next_process, successor.supports_lingering
+            return next_process, True
         # The upgrade has failed, so join the cluster again with a new `Node`.
         parts.supervision.abort_handover()
 

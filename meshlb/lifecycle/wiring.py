@@ -3,9 +3,8 @@
 This is the only place where the proxy (`Serving`) and the cluster (`Mesh`) meet.
 
 Replicated values are the key-value pairs on which a majority of the voters agrees: Redis data,
-certificates and the pushed configuration. A witness is a member that votes, but serves no clients.
-A push applies one configuration file on all nodes. A claim asks the cluster to agree on a pin. A
-floating address is a virtual IP.
+certificates and the pushed configuration. A push applies one configuration file on all nodes. A
+claim asks the cluster to agree on a pin.
 
 `Contained`, `run_once` and `keep_running` log an exception as a bug in the named part, so that the
 rest of the node keeps running; `keep_running` also restarts that part.
@@ -90,11 +89,13 @@ from meshlb.store.files import standalone_secret
 from meshlb.wire.seal import Keyring, cluster_label
 from meshlb.workers.supervisor import Supervisor
 from meshlb.workers.worker_process import WorkerSpawner
+lazy from meshlb.node.addresses.new_addresses import NewAddressCheck
+lazy from meshlb.node.config.common_file import PushParticipant, push_record_file
+lazy from meshlb.node.config.pushing import ConfigPusher
+lazy from meshlb.node.config.rotations import CredentialRotator
+lazy from meshlb.node.values import NodeValues
 
 if TYPE_CHECKING:
-    from meshlb.node.config.pushing import ConfigPusher
-    from meshlb.node.config.rotations import CredentialRotator
-    from meshlb.node.values import NodeValues
     from meshlb.redis.upgrade.client_handover import ParkedClient
 
 
@@ -347,8 +348,6 @@ class Node:
             redis_settings is None or not redis_settings.sessions
         ):
             return None
-        from meshlb.node.values import NodeValues
-
         folder = self.parts.directory.path
         reactor = self.parts.reactor
         return NodeValues(
@@ -379,10 +378,6 @@ class Node:
         cluster = self.settings.cluster
         if cluster is None or cluster.witness or values is None:
             return None
-        from meshlb.node.addresses.new_addresses import NewAddressCheck
-        from meshlb.node.config.common_file import PushParticipant, push_record_file
-        from meshlb.node.config.pushing import ConfigPusher
-
         folder = self.parts.directory.path
         pushed_config = PushParticipant(
             self.mesh,
@@ -398,8 +393,6 @@ class Node:
     def _new_rotator(self, values: NodeValues | None) -> CredentialRotator | None:
         if self.config_pusher is None or values is None:
             return None
-        from meshlb.node.config.rotations import CredentialRotator
-
         pushed_config = self.config_pusher.participant
         return CredentialRotator(
             self.mesh, pushed_config, values=values.shared, reloader=self.reloader
@@ -448,7 +441,7 @@ class Node:
             previous_state=self.parts.state.redis,
         )
         if shared_values is not None:
-            shared_values.on_turning_away.subscribe(service.turn_clients_away)
+            shared_values.rounds.on_turning_away.subscribe(service.turn_clients_away)
         return service
 
     def _new_addresses(self) -> FloatingAddresses:
@@ -518,7 +511,9 @@ class Node:
             floating=self.addresses,
             absent_addresses=lambda: self.absent_addresses.hosts(),
             text_records=self.certificates.text_records,
-            refuses_redis=lambda: self.values is not None and self.values.shared.turns_clients_away,
+            refuses_redis=lambda: (
+                self.values is not None and self.values.shared.rounds.turns_clients_away
+            ),
             why_closed=lambda: why_closed(self.mesh, self.serving),
             why_degraded=lambda: self.readiness.why_lacking_values() or self.readiness.why_unfit(),
         )
@@ -641,7 +636,7 @@ class Node:
             keep(
                 "upgrades",
                 self.upgrade_start.replace_if_restored,
-                self.voting.shared.memory_restored,
+                self.voting.shared.rounds.memory_restored,
             )
         keep("upkeep of the stores", maintain_pin_store, self.store, self.mesh)
         keep("upkeep of the stores", forget_expired_pins, self.mesh)

@@ -21,6 +21,8 @@ from meshlb.config.schema.webhook import RECEIVER_URL, RECEIVER_URL_PATTERN, Web
 from meshlb.core.monitoring.webhook_outbox import PostFailure
 from meshlb.net.requests_trust import TrustingAdapter
 from meshlb.text.http_dates import unix_time_of
+from meshlb.text.saved_files import text_of
+lazy from meshlb.net import mail_client
 
 TIMEOUT_S: Final = 5.0
 """How long the receiver may take to accept the connection, and with HTTP to send anything."""
@@ -99,8 +101,6 @@ def ping(settings: WebhookSettings) -> PostFailure | None:
 def _send_mail(
     settings: WebhookSettings, url: str, text: str, only: tuple[str, ...]
 ) -> PostFailure | None:
-    from meshlb.net import mail_client
-
     try:
         tls = trusting(settings.ca_file)
         refused = mail_client.send(
@@ -133,9 +133,7 @@ def _request(
             session.trust_env = False  # It would send passwords from ~/.netrc.
             session.proxies = {"all": settings.proxy} if settings.proxy else {}
             if any(target.startswith("https") for target in (url, settings.proxy or "")):
-                adapter = adapter_class(settings.ca_file)
-                session.mount("https://", adapter)
-                session.mount("http://", adapter)
+                adapter_class(settings.ca_file).mount(session)
             request = session.prepare_request(requests.Request(method, url, headers, json=body))
             # The session's own `send` would read the whole body of a redirect.
             with session.get_adapter(url).send(
@@ -179,7 +177,7 @@ def _unreachable(settings: WebhookSettings, error: Exception) -> PostFailure:
 def _read_line(file: Path, pattern: str, expected: str) -> str:
     """Return the one line in `file`; raise a `ValueError` unless it matches `pattern`."""
     # Pushed settings have a `DraftPath`, which would read the draft of a later push or dry run.
-    content = read_content(Path(str(file))).decode("utf-8-sig", "replace").strip()
+    content = text_of(file, read_content(Path(str(file)))).strip()
     if re.fullmatch(pattern, content, re.ASCII) is None:
         raise ValueError(f"{file}: expected one line with {expected}")
     return content

@@ -4,7 +4,11 @@ It also converts international host names to ASCII. Other validation is left to
 `model.Address.parse`. This module imports no other part of meshlb, because every command loads it.
 """
 
+__lazy_modules__ = ["idna"]
+
 import re
+
+import idna
 
 
 def in_brackets(host: str) -> str:
@@ -19,6 +23,11 @@ def split_port(text: str) -> tuple[str, str]:
         return match[1], match[2] or ""
     host, colon, port = text.rpartition(":")
     return (host, port) if colon else (text, "")
+
+
+def with_scheme(text: str, scheme: str) -> str:
+    """Return `text` as a URL: with `scheme` in front, unless it has its own."""
+    return text if "://" in text else f"{scheme}://{text}"
 
 
 def in_ascii(text: str) -> str:
@@ -40,9 +49,7 @@ def _punycode(label: str) -> str:
     # Non-ASCII digits stay unchanged: converted, they could turn into a port or an IP address.
     if label.isascii() or label.isdigit():
         return label
-    import idna  # Python's own codec follows an earlier standard, which turns `ß` into `ss`.
-
-    try:
+    try:  # Python's own codec follows an earlier standard, which turns `ß` into `ss`.
         return idna.encode(label, uts46=True).decode()
     except UnicodeError:
         raise ValueError(

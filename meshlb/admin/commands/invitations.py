@@ -7,6 +7,11 @@ The member that `meshlb join` asks returns its configuration files, encrypted wi
 the token, the response is useless.
 """
 
+__lazy_modules__ = [
+    "cryptography.hazmat.primitives.serialization",
+    "meshlb.config.certificates.formats",
+]
+
 import base64
 import hmac
 import os
@@ -18,6 +23,7 @@ from typing import Any, Final, NamedTuple
 
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
+from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
 from meshlb.config import Settings, includes, paths
 from meshlb.config.attached_files import (
@@ -26,6 +32,7 @@ from meshlb.config.attached_files import (
     per_node_tls_files,
     unpushed_redis_tls_files,
 )
+from meshlb.config.certificates.formats import keys_in
 from meshlb.config.credential_files import TOKEN, digest_of, history_path
 from meshlb.config.loader import read_content
 from meshlb.config.schema import ClusterSettings
@@ -226,10 +233,6 @@ def _comparable_forms(content: bytes) -> Iterator[bytes]:
     These are the file's content, and the public half of each private key in it, whatever the
     format.
     """
-    from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
-
-    from meshlb.config.certificates.formats import keys_in  # It is slow to import.
-
     yield content
     for key in keys_in(Path("key"), content):
         public = key.parsed.public_key()

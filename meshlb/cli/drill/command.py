@@ -25,6 +25,17 @@ from meshlb.cli.options import (
     read_token,
 )
 from meshlb.records import dataclass
+lazy from meshlb.cli.drill.documents import ReportFiles
+lazy from meshlb.cli.drill.installation import InstallationDrill
+lazy from meshlb.cli.drill.options import DrillOptions
+lazy from meshlb.cli.drill.preparation import (
+    blank_report,
+    check_commands,
+    prepare_options,
+    untested_nodes_warning,
+)
+lazy from meshlb.cli.drill.report import installation_lines, report_lines, with_steps_check
+lazy from meshlb.cli.drill.scenarios import run_drill
 
 if TYPE_CHECKING:
     from meshlb.cli.drill.scenarios import DrillOutcome
@@ -37,12 +48,8 @@ USED_BY_MACHINE: Final = (
 )
 """The options that the scenario `machine` (the loss of a simulated machine) uses."""
 
-REFUSED_BY_MACHINE: Final = (
-    *("send", "send_first", "expect", "backend_pattern", "key_pattern", "method", "fields"),
-    *("socket_io", "connect", "probe", "keep_open", "sources", "no_sticky", "listener", "password"),
-    *("room_size", "client_cert", "client_key"),
-)
-"""The options that `machine` refuses. It ignores its other unused options."""
+ALSO_FOR_MACHINE: Final = ("scenario", "backend", "pool", "as_json", "html", "junit", "title")
+"""The other parameters that `machine` accepts."""
 
 
 @click.command()
@@ -187,10 +194,7 @@ def _run_file(
 
     An `InstallationDrill` runs one drill for each pair of a fault and a kind of traffic.
     """
-    from meshlb.cli.drill.documents import ReportFiles
     from meshlb.cli.drill.drill_file import ADMIN_KEYS, read
-    from meshlb.cli.drill.installation import InstallationDrill
-    from meshlb.cli.drill.report import installation_lines
 
     # The positional argument `backend` holds the FILE in this scenario.
     if not options["backend"]:
@@ -242,10 +246,6 @@ def _run_one(
     admin_clients: Sequence[AdminClient], options: dict[str, Any], *, as_json: bool
 ) -> bool:
     """Run the drill of the command line, and return whether it has passed."""
-    from meshlb.cli.drill.documents import ReportFiles
-    from meshlb.cli.drill.preparation import blank_report, check_commands
-    from meshlb.cli.drill.report import report_lines, with_steps_check
-
     check_commands(options)
     html, junit, title = map(options.pop, ("html", "junit", "title"))
     report_files = ReportFiles(html, junit, admins=[client.address for client in admin_clients])
@@ -305,9 +305,6 @@ class PreparedDrill:
 
 def _prepare(admin_clients: Sequence[AdminClient], options: dict[str, Any]) -> PreparedDrill:
     """Prepare a drill of the running cluster."""
-    from meshlb.cli.drill.preparation import prepare_options, untested_nodes_warning
-    from meshlb.cli.drill.scenarios import run_drill
-
     drill_options = prepare_options(admin_clients, options)
     coverage_warning = untested_nodes_warning(admin_clients[0], drill_options)
     if coverage_warning and not options["urls"]:
@@ -323,13 +320,19 @@ def _prepare(admin_clients: Sequence[AdminClient], options: dict[str, Any]) -> P
 def _prepare_machine(options: dict[str, Any]) -> PreparedDrill:
     """Prepare the scenario `machine`, whose argument `backend` names a configuration file."""
     from meshlb.cli.drill.machine_loss import read, run_machine_drill
-    from meshlb.cli.drill.options import DrillOptions
 
     if not options["backend"]:
         raise click.UsageError("the scenario 'machine' needs the configuration FILE of a node")
-    if any(options[name] for name in REFUSED_BY_MACHINE):
+    ctx = click.get_current_context()
+    if unused := [
+        param.opts[0]
+        for param in ctx.command.params
+        if param.name not in (*USED_BY_MACHINE, *ALSO_FOR_MACHINE)
+        and ctx.get_parameter_source(str(param.name)) is click.core.ParameterSource.COMMANDLINE
+    ]:
         raise click.UsageError(
-            "the scenario 'machine' sends its own HTTP requests to its own backends"
+            "the scenario 'machine' sends its own HTTP requests to its own backends, and causes its"
+            f" own fault: leave out {', '.join(unused)}"
         )
     config = read(Path(options["backend"]), options["pool"])
     make_options = partial(DrillOptions, **{name: options[name] for name in USED_BY_MACHINE})

@@ -33,6 +33,7 @@ from meshlb.model import Address, BackendName
 from meshlb.monitoring.decoded_views import decode, decode_each
 from meshlb.monitoring.facts.rollout_record import DRILL, RENEW_S, unpack_progress
 from meshlb.testbed.judgement import Outages, ReportedPin
+from meshlb.text.host_port import with_scheme
 from meshlb.views import (
     RANK_OF_COOKIES,
     BackendView,
@@ -76,7 +77,7 @@ class DrillNode:
         """Whether the first poll has ended, with or without a response."""
         self._client = client
         self.lookup_limiter = trio.CapacityLimiter(CONCURRENT_LOOKUPS)
-        """Limits the concurrent look-ups of pins (stick-table entries) at this node."""
+        """Limits the concurrent look-ups of pins at this node."""
 
     async def ask(
         self, method: str, path: str, *, timeout_s: float = REQUEST_S_MAX, **arguments: Any
@@ -247,7 +248,7 @@ class DrillNodes:
     async def look_up_pins(
         self, *keys: str, include_cookies: bool = False
     ) -> list[ReportedPin] | None:
-        """Ask all nodes for the pins (stick-table entries) of a session's keys.
+        """Ask all nodes for the pins of a session's keys.
 
         Return the pin from each node that knows one. Return None if none was found, and for some
         pool and key no node has responded.
@@ -488,7 +489,7 @@ def parse_urls(texts: Sequence[str]) -> list[httpx.URL]:
     urls = []
     for text in texts:
         try:
-            url = httpx.URL(text if "://" in text else f"http://{text}")
+            url = httpx.URL(with_scheme(text, "http"))
         except httpx.InvalidURL as error:
             raise click.UsageError(f"--url {redact_url(text)}: {error}") from None
         if url.scheme not in KIND_BY_SCHEME or not url.host or not 0 < port_of(url) < 2**16:

@@ -46,6 +46,7 @@ from meshlb.store.state_folders import IN_USE_FILE, is_in_use, known_folders
 from meshlb.text.host_port import split_port
 from meshlb.text.name_lists import shortened_list
 from meshlb.views import KeyView, MemberView, StatusView
+lazy from meshlb.wire.seal import key_id_of
 
 RESERVED_DESCRIPTORS: Final = 1_000
 """The file descriptors that a node needs in addition to those for its clients."""
@@ -119,9 +120,8 @@ def run_all_checks(settings: Settings, config: Path, responses: NodeResponses) -
         yield doctor_finding(warning, fips_mode.REMEDY)
     yield from check_rotated_secret(settings, config, responses.keys)
 
-    # If the node has peers and all voters (the members that count towards the majority) are alive,
-    # an unreachable `join` address is just that of a former machine. `[""]` makes the test fail if
-    # no voters are known.
+    # If the node has peers and all voters are alive, an unreachable `join` address is just that of
+    # a former machine. `[""]` makes the test fail if no voters are known.
     alive = {member.name for member in responses.members if member.state == "alive"}
     are_all_voters_alive = alive.issuperset(responses.status.voters or [""])
     if len(alive) <= 1 or not are_all_voters_alive:
@@ -241,8 +241,7 @@ def check_c_extension(status: StatusView) -> Iterator[Finding]:
 def check_openssl_access(settings: Settings, status: StatusView) -> Iterator[Finding]:
     """Report a node with TLS whose Python does not let it call OpenSSL's functions.
 
-    If no node runs, or it is of release 0.2 and does not report this, examine this command's
-    Python.
+    If no node runs, examine this command's Python.
     """
     serves_tls = any(listener.tls is not None for listener in settings.listeners)
     node_openssl = status.openssl
@@ -262,12 +261,11 @@ def check_openssl_access(settings: Settings, status: StatusView) -> Iterator[Fin
 
 
 def check_compression_libraries(settings: Settings) -> Iterator[Finding]:
-    """Report missing compression libraries, without which `compress` takes more CPU."""
-    missing = [name for name in ("zstandard", "isal") if find_spec(name) is None]
-    if missing and any(listener.compress for listener in settings.listeners):
+    """Report if `isal` is missing, without which `compress` takes more CPU."""
+    if find_spec("isal") is None and any(listener.compress for listener in settings.listeners):
         yield doctor_finding(
-            f"`compress` takes more CPU than necessary without {' and '.join(missing)}",
-            f"run `pip install {' '.join(missing)}`, then `meshlb upgrade`",
+            "`compress` takes more CPU than necessary without isal",
+            "run `pip install isal`, then `meshlb upgrade`",
         )
 
 
@@ -398,8 +396,6 @@ def check_rotated_secret(
     settings: Settings, config: Path, keys: Iterable[KeyView]
 ) -> Iterator[Finding]:
     """Report if the configuration lacks the secret that the cluster uses since a rotation."""
-    from meshlb.wire.seal import key_id_of
-
     cluster = settings.cluster
     key_ids_in_use = {key.id for key in keys if key.sealing}  # The node encrypts with these.
     if cluster is not None and key_ids_in_use - {

@@ -18,7 +18,6 @@ from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from pathlib import Path
-from types import MappingProxyType
 from typing import Final, NamedTuple
 
 import structlog
@@ -52,6 +51,8 @@ from meshlb.upstream.pool import Pool
 from meshlb.upstream.queueing import WAITING_MAX
 from meshlb.views import LimitView
 from meshlb.workers.scoreboard import BACKENDS_MAX
+lazy from meshlb.monitoring.facts.redis_limits import LIMITS
+lazy from meshlb.redis.pubsub.replay_log import KEEP_S_MAX, LOG_BYTES_MAX, SPARE_BYTES_MAX, LogLimit
 
 CHECK_EVERY_S: Final = 5.0
 """How often to look for limits that are reached."""
@@ -99,7 +100,7 @@ class LimitUsage(NamedTuple):
     """How often the limit was exceeded since the start; 0 if that is not counted."""
     beyond: str
     """A sentence for operators that says what happens to anything beyond the limit."""
-    about: Mapping[str, str] = MappingProxyType({})
+    about: Mapping[str, str] = frozendict()
     """`where` in structured form, such as `{"pool": "app", "backend": "web1"}`."""
 
 
@@ -347,9 +348,8 @@ def limit_usages(parts: LimitedParts) -> Iterator[LimitUsage]:
             "backends counted together", "", BACKENDS_MAX, backend_count > BACKENDS_MAX, 0, beyond
         )
 
-    # The quota of pins (stick-table entries) on disk has two stages. From half of it, keys that a
-    # client may have made up get only short-lived trial pins. At the limit, new pins wait in
-    # memory.
+    # The quota of pins on disk has two stages. From half of it, keys that a client may have made up
+    # get only short-lived trial pins. At the limit, new pins wait in memory.
     quota = parts.store.quota
     beyond = (
         "new keys that no backend has issued are forgotten unless they come back soon; look for a"
@@ -384,8 +384,6 @@ def _missed_messages_usage(parts: LimitedParts) -> Iterator[LimitUsage]:
     reached = parts.ports.redis.message_limits_reached
     if not reached:
         return
-    from meshlb.redis.pubsub.replay_log import KEEP_S_MAX, LOG_BYTES_MAX, SPARE_BYTES_MAX, LogLimit
-
     limits = {
         LogLimit.AGE: ("seconds that published messages wait for a member", int(KEEP_S_MAX)),
         LogLimit.SIZE: ("bytes of published messages that wait for a member", LOG_BYTES_MAX),
@@ -514,9 +512,6 @@ def _redis_limit_usages(ports: BuiltinServices) -> Iterator[LimitUsage]:
     """Yield the usage of the limits for which the Redis port has refused something."""
     if not ports.redis.beyond_limits:
         return
-    # Most nodes have no Redis clients, and need not import their server.
-    from meshlb.monitoring.facts.redis_limits import LIMITS
-
     configured = {}
     if ports.values is not None:
         sizes = ports.values.shared.size_limits

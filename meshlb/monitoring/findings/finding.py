@@ -13,7 +13,6 @@ finding's `kind`, `severity`, `about` or template, never by its `text` or `detai
 import hashlib
 import math
 from collections.abc import Mapping
-from types import MappingProxyType
 from typing import Any, Final, NamedTuple
 
 from meshlb.text.name_lists import shortened_list
@@ -47,8 +46,7 @@ class FindingType:
         kind: the category, such as "backends_down", which several types may share.
         subject: tells a finding from others of its kind, and is hashed into its id. Mutes and
             pagers keep ids, so it must never change, and must name nothing that varies during an
-            incident. Subjects that date from release 0.4 are whole sentences, because that release
-            made its ids from those.
+            incident. Some are whole sentences, because stored ids were made from those.
         text: a short sentence; by default the subject.
         detail: the figures, the reason or the remedy.
         grade: ranks the variants (see `stage`) that have the same severity, from 1 for the mildest;
@@ -147,7 +145,7 @@ class Finding(NamedTuple):
     wording: Wording | LazyWording
     subject: str = ""
     """The rendered `FindingType.subject`, which only the node that made the finding knows."""
-    about: Mapping[str, str] = MappingProxyType({})
+    about: Mapping[str, str] = frozendict()
     """The objects concerned, such as `{"pool": "app", "backend": "web1"}`; see `ABOUT_KEYS`."""
     backends: tuple[tuple[str, str], ...] = ()
     """The pool and the name of each backend whose clients fail."""

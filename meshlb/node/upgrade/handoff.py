@@ -10,7 +10,6 @@ and says which of it is here.
 
 import time
 from collections.abc import Mapping, Sequence
-from types import MappingProxyType
 from typing import Any, NamedTuple
 
 from meshlb.model import NodeName
@@ -24,10 +23,10 @@ class NodeState(NamedTuple):
     keys in the message, which other releases read.
     """
 
-    members: Mapping[NodeName, float] = MappingProxyType({})
+    members: Mapping[NodeName, float] = frozendict()
     """When each live member became alive."""
-    addresses: Mapping[str, tuple[float, str]] = MappingProxyType({})
-    """For each floating address (virtual IP) that this node holds: since when, and why."""
+    addresses: Mapping[str, tuple[float, str]] = frozendict()
+    """For each floating address that this node holds: since when, and why."""
     is_drained: bool = False
     """Whether an operator keeps new clients away from this node."""
     pinged: Sequence[str] = ()
@@ -41,8 +40,7 @@ class NodeState(NamedTuple):
     reloads: Sequence[int] = (0, 0)
     """How many reloads have succeeded, and how many have failed."""
     claims: Mapping[str, int] | None = None
-    """How many requests for new stick-table entries have had each outcome; `meshlb_pins_total`
-    includes these.
+    """How many requests for new pins have had each outcome; `meshlb_pins_total` includes these.
     """
     was_reloaded: bool = False
     """Whether a reload has succeeded since the next process was started."""
@@ -50,7 +48,7 @@ class NodeState(NamedTuple):
     """Whether a signal has asked for a reload that has not taken place."""
     events: Sequence[Sequence[Any]] = ()
     """The recent events, with times of the wall clock; see `logs.recent_events`."""
-    onsets: Mapping[str, str] = MappingProxyType({})
+    onsets: Mapping[str, str] = frozendict()
     """When each problem in `meshlb status` was first seen; see `monitoring.findings.incidents`."""
     outages: Mapping[str, Any] | None = None
     """The state of `core.monitoring.outages.OutageDetector`."""

@@ -5,6 +5,8 @@ reading a certificate, first goes into a `PreparedChange`, which `DataPlane.comm
 `ProcessRole` says which part of the node's work this process does, such as accepting or probing.
 """
 
+__lazy_modules__ = ["meshlb.proxy.content.static_files"]
+
 import socket
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import field
@@ -33,6 +35,7 @@ from meshlb.net.sockets.tcp import bind_tcp, bind_udp
 from meshlb.net.tls.to_backends import UpstreamTls
 from meshlb.net.tls.to_clients import ServerTls
 from meshlb.proxy.buffers.memory_and_disk_limits import BufferLimits, BufferUsage
+from meshlb.proxy.content.static_files import SETTINGS, FileConnector, FileFolder, FileServer
 from meshlb.proxy.context.listener_context import ListenerContext
 from meshlb.proxy.context.pins_during_upgrade import PinsDuringUpgrade
 from meshlb.proxy.fast_path.loading import tls_callbacks
@@ -52,7 +55,7 @@ from meshlb.tunnel.registry import Tunnels
 from meshlb.upstream.backend import Backend
 from meshlb.upstream.connections.connector import PoolContext
 from meshlb.upstream.discovery.unknown_backends import UnknownBackend
-from meshlb.upstream.health.prober import HealthSource
+from meshlb.upstream.health.prober import HealthSource, Prober
 from meshlb.upstream.pool import (
     DASHBOARD_POOL,
     FILES_POOL,
@@ -100,9 +103,6 @@ HTTP1_ALPN: Final = ("http/1.1", "http/1.0")
 
 
 def _make_prober(pools: Iterable[Pool]) -> HealthSource:
-    # A process that does not probe does not need to load an HTTP client.
-    from meshlb.upstream.health.prober import Prober
-
     return Prober(pools)
 
 
@@ -153,8 +153,8 @@ class ProcessRole:
     resolves_names: bool = True
     """Whether this process resolves backend names; if not, another one sends it the addresses."""
     identify_backend: Callable[[Pool, UnknownBackend], None] | None = None
-    """Asks another process about a backend that a stick-table entry names, and that is unknown
-    here. If None, this process looks the backend up itself.
+    """Asks another process about a backend that a pin names, and that is unknown here. If None,
+    this process looks the backend up itself.
     """
 
     @property
@@ -179,8 +179,7 @@ class DataPlaneFactory(PoolContext):
 
     Attributes:
         on_failure: called with a backend that could not be connected to.
-        identify_backend: called with a backend that a stick-table entry names and this node does
-            not know.
+        identify_backend: called with a backend that a pin names and this node does not know.
         limit_sharing: returns how many processes share the backends' limits, and their fraction of
             these.
         issued_certificates: the certificates that the cluster has obtained automatically, by ACME.
@@ -288,12 +287,11 @@ class DataPlaneFactory(PoolContext):
                     **usage,
                 )
                 if pool.has_rooms:
-                    # A room is a session that several clients share. Its name has to give the same
-                    # session key under all sticky rules of the group.
+                    # A room's name has to give the same key under all sticky rules of the group.
                     pool.init_room_names(
                         [settings.pools[each] for each in group], old_pools.get(name)
                     )
-                    pool.merge_room_names(merges=True)
+                    pool.merge_room_names()
             pool.limit_sharing = self.limit_sharing
             pool.zone = settings.node.zone
             yield pool
@@ -316,13 +314,6 @@ class DataPlaneFactory(PoolContext):
         self, route: RouteSettings, pages: tuple[ErrorPages, ...], nursery: trio.Nursery
     ) -> Pool:
         """Return an internal pool that serves the static files of `route`; `pages` show errors."""
-        from meshlb.proxy.content.static_files import (
-            SETTINGS,
-            FileConnector,
-            FileFolder,
-            FileServer,
-        )
-
         pool = self._unprobed_pool(FILES_POOL, SETTINGS)
         pool.replace(None)  # Activate it; there is no old pool to replace.
         connector = FileConnector(FILES_POOL, SETTINGS, self, chooser=pool.chooser, tls=None)

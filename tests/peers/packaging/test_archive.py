@@ -67,7 +67,7 @@ def test_the_installer_changes_nothing_unless_the_archive_and_the_place_are_good
 
     listed = json.loads((release / "meshlb.cdx.json").read_text())["components"]
     names = {each["name"] for each in listed}
-    assert {"python", "openssl", "libstdcxx", "trio", "zstd"} <= names
+    assert {"python", "openssl", "libstdcxx", "trio", "isal", "zstd"} <= names
     assert not {"pip", "readline", "tk"} & names
     locks = "".join(lock.read_text() for lock in REPOSITORY.glob("docker/program/*.lock"))
     for each in (each for each in listed if each["name"] in ("python", "openssl")):

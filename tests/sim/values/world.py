@@ -12,7 +12,9 @@ from typing import Any
 from unittest.mock import patch
 
 from meshlb.cluster.values import replicated_values as values_module
+from meshlb.cluster.values import rounds
 from meshlb.cluster.values.replicated_values import ReplicatedValues, ValueSizeLimits
+from meshlb.cluster.values.rounds import ValueRounds
 from meshlb.core.consensus import (
     delegate,
     electorate,
@@ -22,6 +24,7 @@ from meshlb.core.consensus import (
     proposer,
     restores,
     upkeep,
+    without_votes,
 )
 from meshlb.core.consensus.agreement import Agreement
 from meshlb.core.consensus.events import (
@@ -73,8 +76,9 @@ QUICK = {
     leases: {"LEASE_S": 0.25, "RENEW_AFTER_S": 0.1},
     proposer: {"CHANGE_TIMEOUT_S": 1.0, "RESEND_S": 0.25},
     restores: {"COUNT_EVERY_S": 0.2, "WAIT_FOR_VOTERS_S": 0.2},
-    values_module: {
-        "CHANGE_TIMEOUT_S": 1.0,
+    without_votes: {"RESEND_S": 0.25},
+    values_module: {"CHANGE_TIMEOUT_S": 1.0},
+    rounds: {
         "WALL_CLOCK_EVERY_S": 0.2,
         "LAG_CHECK_EVERY_S": 0.05,
         "SUSPENDED_AFTER_S": 0.3,
@@ -114,7 +118,7 @@ class Stream:
         """What waits for the end of a cut."""
 
 
-class _WatchedValues(ReplicatedValues):
+class _WatchedRounds(ValueRounds):
     """Shows the host the effects that a node only logs or counts."""
 
     host: Host
@@ -143,8 +147,6 @@ class Host:
         self.is_paused = False
         self.hung_until = 0.0
         """Until when no flush ends."""
-        self.knows_abstention = True
-        """Whether its streams have the feature ABSTENTION, unlike those of 0.4."""
         self._backlog: list[Call] = []
         self.on_effect: Callable[[Host, Effect], None] = lambda host, effect: None
         self.is_settled = False
@@ -166,10 +168,9 @@ class Host:
             is_flushed_late=world.is_flushed_late,
             is_behind=self.disk.is_behind,
         )
-        self.values = values = _WatchedValues(
+        watched = _WatchedRounds(
             self.machine,
             Commits(self.disk, is_flushed=self._is_flushed),  # type: ignore[arg-type]  # alike
-            room=ROOM,
             streams=self,  # type: ignore[arg-type]  # values only send and flush
             loop=SimLoop(world, partial(self._act, self.machine)),
             thread=self,  # type: ignore[arg-type]  # alike
@@ -177,9 +178,12 @@ class Host:
             on_ahead=ignore,
             wall_ms=world.wall_ms,
         )
-        values.host = self
-        values.on_voters.subscribe(lambda voters: world.after(world.delay_s, world.update_members))
-        values.begin()
+        watched.host = self
+        values = self.values = ReplicatedValues(watched, ROOM)
+        values.rounds.on_voters.subscribe(
+            lambda voters: world.after(world.delay_s, world.update_members)
+        )
+        values.rounds.begin()
         if world.deletions_bytes_max is not None:
             self.machine.set_tombstone_quota(world.deletions_bytes_max)
 
@@ -204,7 +208,7 @@ class Host:
     def take(self, event: Event) -> None:
         """Let the process hear an event, if it runs."""
         if self.values is not None:
-            self.values.receive(event)
+            self.values.rounds.receive(event)
 
     def ask(self, token: int, key: bytes, change: Change[Any]) -> None:
         """Do what a client asks for; a read is answered at once where the value is leased."""
@@ -310,17 +314,8 @@ class Hosts(World):
         if one.is_settled != other.is_settled:
             one.is_settled = other.is_settled = True
             self.update_members()
-        are_recent = one.knows_abstention and other.knows_abstention
-        one.take(
-            PeerConnected(
-                other.name, supports_abstention=are_recent, supports_packed_ballots=are_recent
-            )
-        )
-        other.take(
-            PeerConnected(
-                one.name, supports_abstention=are_recent, supports_packed_ballots=are_recent
-            )
-        )
+        one.take(PeerConnected(other.name))
+        other.take(PeerConnected(one.name))
 
     def rename(self, host: Host, name: str) -> Host:
         """The machine of a host that is down gets another name; it keeps its disk."""
@@ -444,7 +439,7 @@ class Hosts(World):
                 self.after(self.rng.uniform(0.0, 0.05), end)
 
         if host.values is not None:
-            host._act(machine, partial(host.values.begin_leaving, after_s=0.05))
+            host._act(machine, partial(host.values.rounds.begin_leaving, after_s=0.05))
         self.after(0.01, leave_once_handed_over)
 
     def begin(self, hosts: list[Host]) -> None:

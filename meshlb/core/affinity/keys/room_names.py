@@ -1,9 +1,9 @@
 """Gives a room one session key under all shared rules of a pool, and finds rooms in `Location`.
 
-A room is a session that many clients share, and a rule with `shared = true` finds its name. Suppose
-that editors open `/ws?pad=a`, and exports ask for `/p/a/txt`. Each URL has a rule, and both need
-the same pin. So the keys of all shared rules are merged: a name is hashed as if the first of these
-rules had found it. A pool with only one such rule therefore keeps its keys.
+A rule with `shared = true` finds a room's name. Suppose that editors open `/ws?pad=a`, and exports
+ask for `/p/a/txt`. Each URL has a rule, and both need the same pin. So the keys of all shared rules
+are merged: a name is hashed as if the first of these rules had found it. A pool with only one such
+rule therefore keeps its keys.
 
 A room whose stored pin has the key of a single rule gets its new pin at the backend of that pin.
 
@@ -62,14 +62,11 @@ class RoomNames:
         )
         """All forms under which a room may have a pin, the likeliest first."""
 
-    def applied_to(self, rule: KeyRule, *, merges: bool) -> KeyRule:
-        """Return `rule` as it is to be used: with the merged form if `merges`, else with its own.
-
-        `merges` is False for the key that the rule has by itself.
-        """
+    def applied_to(self, rule: KeyRule) -> KeyRule:
+        """Return `rule` with the merged form, if it names rooms in another one."""
         if not rule.names_rooms or _form_of(rule) == self._merged_form:
             return rule
-        return replace(rule, merged_form=self._merged_form if merges else None)
+        return replace(rule, merged_form=self._merged_form)
 
     def spellings(self, name: bytes) -> Iterator[tuple[KeySource, str, bytes]]:
         """Yield the hash inputs that an earlier pin of `name` may have had, the likeliest first."""

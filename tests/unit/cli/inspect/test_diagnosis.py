@@ -188,7 +188,7 @@ def test_hidden_openssl_of_the_node_is_reported_only_where_tls_is_used():
     (finding,) = diagnosis.check_openssl_access(settings, HIDDEN)
     assert "the node's Python hides OpenSSL's functions" in finding.text
     assert "undefined symbol" in finding.text
-    assert "/usr/bin/python3" in finding.detail
+    assert "linked dynamically with OpenSSL 3" in finding.detail
 
 
 def test_the_python_of_the_command_is_examined_only_if_the_node_does_not_tell(monkeypatch):
@@ -207,13 +207,13 @@ def test_the_python_of_the_command_is_examined_only_if_the_node_does_not_tell(mo
 
 
 def test_a_missing_compressor_is_reported_only_where_responses_are_compressed(monkeypatch):
-    monkeypatch.setitem(sys.modules, "zstandard", None)
+    monkeypatch.setitem(sys.modules, "isal", None)
     assert not troubles(
         diagnosis.check_compression_libraries(parse(LISTENER + POOL, directory=Path("/")))
     )
     compressing = parse(f"{LISTENER}compress = true\n{POOL}", directory=Path("/"))
     (finding,) = diagnosis.check_compression_libraries(compressing)
-    assert "pip install zstandard" in finding.detail
+    assert "pip install isal" in finding.detail
 
 
 def muted(kind: str, node: str = "a") -> dict[str, object]:
