@@ -19,7 +19,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        turn: [1, 2, 3]
+        turn: [1, 2, 3, 4]
     container:
       image: buildpack-deps:bookworm
       # Tests make network namespaces and mounts, and leave orphans to be reaped.

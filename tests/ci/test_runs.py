@@ -161,14 +161,14 @@ def test_a_submission_runs_its_turn_and_the_cheap_new_and_concerned_tests(projec
     assert output.endswith("\n6 passed, 0 failed, 0 skipped\n")
 
 
-def test_three_commits_in_a_row_run_every_part_with_a_logins_open_files(project: Project) -> None:
-    for _ in range(3):
+def test_four_commits_in_a_row_run_every_part_with_a_logins_open_files(project: Project) -> None:
+    for _ in range(4):
         project.commit()
         project.run(CI_TURN="")
     made = project.take("made")
     assert made[:2] == ["demo 1024", "test 1024"]
     for target in ("demo", "test", "check", "test-standard", "docs", "gate", "test-alone"):
-        assert made.count(f"{target} 1024") == 3, target
+        assert made.count(f"{target} 1024") == 4, target
     for target in ("tests: demo", "tests: test", "fuzz", "deb"):
         assert made.count(f"{target} 1024") == 1, target
 

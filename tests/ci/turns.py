@@ -13,7 +13,7 @@ from tests.ci.costs import EVERY_TURN, STANDARD, Cost, Table, total
 
 SETTINGS = tomllib.loads(Path(__file__).with_suffix(".toml").read_text())
 PARTS = SETTINGS["parts"]
-TURNS = (1, 2, 3)
+TURNS = (1, 2, 3, 4)
 BUDGET_MINUTES = 45
 CORES = 2
 JOBS_OF_STANDARD = 2 * CORES

@@ -3,7 +3,7 @@
 import pytest
 import trio.testing
 
-from meshlb.core.consensus.value import DECISION_PREFIX, Ballot, Change, MayFreeSpace, T, Value
+from meshlb.core.consensus.value import DECISION_PREFIX, Ballot, Change, MayFreeSpace, Value
 from meshlb.errors import StoreFullError
 from meshlb.redis.commands.types import lists, queues
 from meshlb.redis.protocol.resp import bulk
@@ -17,7 +17,7 @@ class FullValues(fakes.ValuesInMemory):
 
     is_full = False
 
-    def _within_quota(self, key: bytes, change: Change[T], resolve=None) -> Change[T]:
+    def _within_quota[T](self, key: bytes, change: Change[T], resolve=None) -> Change[T]:
         def checked(stored: Value | None) -> tuple[Value | None, T]:
             value, answer = fakes.resolving(change, resolve)(stored)
             grows = value is not None and (stored is None or len(value.data) > len(stored.data))
@@ -31,7 +31,7 @@ class FullValues(fakes.ValuesInMemory):
     def change_soon(self, key, change, take, *, since=None, resolve=None) -> None:
         super().change_soon(key, self._within_quota(key, change, resolve), take, since=since)
 
-    async def change(self, key: bytes, change: Change[T], *, since: Ballot | None = None) -> T:
+    async def change[T](self, key: bytes, change: Change[T], *, since: Ballot | None = None) -> T:
         return await super().change(key, self._within_quota(key, change), since=since)
 
 

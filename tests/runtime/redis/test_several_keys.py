@@ -14,7 +14,6 @@ from meshlb.core.consensus.value import (
     Ballot,
     Change,
     Resolve,
-    T,
     Value,
     VersionedAnswer,
 )
@@ -102,7 +101,7 @@ class SlowNode(ValuesInMemory):
     def read_locally(self, key: bytes) -> Value | None:
         return None
 
-    def change_soon(
+    def change_soon[T](
         self,
         key: bytes,
         change: Change[T],
@@ -117,7 +116,7 @@ class SlowNode(ValuesInMemory):
 
         trio.lowlevel.spawn_system_task(after_delay, self._before())
 
-    async def change(self, key: bytes, change: Change[T], *, since: Ballot | None = None) -> T:
+    async def change[T](self, key: bytes, change: Change[T], *, since: Ballot | None = None) -> T:
         await trio.sleep(self._before())
         return await super().change(key, change, since=since)
 
@@ -283,7 +282,7 @@ class BusyKeys(SlowNode):
     def is_locked(self, key: str) -> bool:
         return any(it.data.startswith(b"\x93\x10") for it in self.peek(b"\0" + key.encode()))
 
-    def _do(self, key: bytes, change: Change[T], since: Ballot | None = None) -> T:
+    def _do[T](self, key: bytes, change: Change[T], since: Ballot | None = None) -> T:
         answer = super()._do(key, change, since)
         if key[0] == 0 and self.is_locked(name := key[1:].decode()):
             self.locked.add(name)

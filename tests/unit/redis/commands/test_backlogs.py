@@ -7,7 +7,7 @@ import pytest
 import trio
 import trio.testing
 
-from meshlb.core.consensus.value import IS_CLIENT_WAITING, Ballot, Change, Resolve, T, Value
+from meshlb.core.consensus.value import IS_CLIENT_WAITING, Ballot, Change, Resolve, Value
 from meshlb.errors import StoreFullError, ValuesError
 from meshlb.redis.commands import scripting
 from meshlb.redis.keys import attempts
@@ -30,7 +30,7 @@ class CheckedValues(ValuesInMemory):
     part_writes = 0
     part_writes_max = 1_000_000
 
-    def _checked(self, key: bytes, change: Change[T]) -> Change[T]:
+    def _checked[T](self, key: bytes, change: Change[T]) -> Change[T]:
         is_waiting = IS_CLIENT_WAITING.get()
 
         def checked(current: Value | None) -> tuple[Value | None, T]:
@@ -45,7 +45,7 @@ class CheckedValues(ValuesInMemory):
 
         return checked
 
-    def change_soon(
+    def change_soon[T](
         self,
         key: bytes,
         change: Change[T],
@@ -56,7 +56,7 @@ class CheckedValues(ValuesInMemory):
     ) -> None:
         super().change_soon(key, self._checked(key, change), take, since=since, resolve=resolve)
 
-    async def change(self, key: bytes, change: Change[T], *, since: Ballot | None = None) -> T:
+    async def change[T](self, key: bytes, change: Change[T], *, since: Ballot | None = None) -> T:
         return await super().change(key, self._checked(key, change), since=since)
 
 

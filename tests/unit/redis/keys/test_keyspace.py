@@ -1,6 +1,6 @@
 import pytest
 
-from meshlb.core.consensus.value import Ballot, Change, T
+from meshlb.core.consensus.value import Ballot, Change
 from meshlb.errors import NoMajorityError
 from meshlb.redis.pubsub.subscriptions import SubscriptionKind
 from meshlb.redis.transactions.multi_key_commit import BATCH_MAX
@@ -13,7 +13,7 @@ class Refusing(ValuesInMemory):
 
     asked = 0
 
-    def _do(self, key: bytes, change: Change[T], since: Ballot | None = None) -> T:
+    def _do[T](self, key: bytes, change: Change[T], since: Ballot | None = None) -> T:
         self.asked += 1
         raise NoMajorityError("2 of 3 members are silent")
 

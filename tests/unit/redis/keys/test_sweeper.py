@@ -7,7 +7,7 @@ import pytest
 import trio
 import trio.testing
 
-from meshlb.core.consensus.value import Ballot, Change, Standing, T, Value
+from meshlb.core.consensus.value import Ballot, Change, Standing, Value
 from meshlb.redis.keys import attempts, sweeper
 from meshlb.redis.keys.part_keys import DATABASES
 from meshlb.redis.keys.sweeper import Sweeper
@@ -102,7 +102,7 @@ class LateWinner(ValuesInMemory):
 
     rival: Value | None = None
 
-    def _do(self, key: bytes, change: Change[T], since: Ballot | None = None) -> T:
+    def _do[T](self, key: bytes, change: Change[T], since: Ballot | None = None) -> T:
         if key != b"\0l" or self.rival is None:
             return super()._do(key, change, since)
         proposal = change(self._live(key))

@@ -5,7 +5,7 @@ from collections.abc import Sequence
 import pytest
 import trio
 
-from meshlb.core.consensus.value import DECISION_PREFIX, Ballot, Change, T, Value, VersionedAnswer
+from meshlb.core.consensus.value import DECISION_PREFIX, Ballot, Change, Value, VersionedAnswer
 from meshlb.errors import NoMajorityError, RedisLimit, StoreFullError, ValuesError
 from meshlb.redis.commands.dispatch import COMMANDS
 from meshlb.redis.keys.attempts import SLOW_ATTEMPT_S
@@ -68,7 +68,7 @@ class Busy(ValuesInMemory):
 class Full(ValuesInMemory):
     """Has no room for the key `a`."""
 
-    def _do(self, key: bytes, change: Change[T], since: Ballot | None = None) -> T:
+    def _do[T](self, key: bytes, change: Change[T], since: Ballot | None = None) -> T:
         if key == b"\0a" and change(None)[0] is not None:
             raise StoreFullError
         return super()._do(key, change, since)
@@ -101,7 +101,7 @@ class Claimed(ValuesInMemory):
 
     claims = 0
 
-    def _do(self, key: bytes, change: Change[T], since: Ballot | None = None) -> T:
+    def _do[T](self, key: bytes, change: Change[T], since: Ballot | None = None) -> T:
         if key == b"\0a" and self.claims:
             self.claims -= 1
             other = _pack_intent(_WriteIntent(bytes(16), Value(b"x"), None))
@@ -142,7 +142,7 @@ class Unconfirmed(ValuesInMemory):
 
     error: ValuesError | None = None
 
-    def _do(self, key: bytes, change: Change[T], since: Ballot | None = None) -> T:
+    def _do[T](self, key: bytes, change: Change[T], since: Ballot | None = None) -> T:
         answer = super()._do(key, change, since)
         if key.startswith(DECISION_PREFIX) and (error := self.error):
             self.error = None
@@ -171,7 +171,7 @@ class Overloaded(ValuesInMemory):
 
     has_refused = False
 
-    def _do(self, key: bytes, change: Change[T], since: Ballot | None = None) -> T:
+    def _do[T](self, key: bytes, change: Change[T], since: Ballot | None = None) -> T:
         if key == b"\0a" and not self.has_refused:
             self.has_refused = True
             raise ValuesError("BUSY", "too many commands are already waiting; try again")
@@ -372,7 +372,7 @@ class Limited(ValuesInMemory):
 
     refusal: ValuesError
 
-    def _do(self, key: bytes, change: Change[T], since: Ballot | None = None) -> T:
+    def _do[T](self, key: bytes, change: Change[T], since: Ballot | None = None) -> T:
         value, _ = change(self._live(key))
         if value is not None and len(value.data) > 1_000:
             raise self.refusal

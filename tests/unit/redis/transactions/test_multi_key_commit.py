@@ -13,7 +13,6 @@ from meshlb.core.consensus.value import (
     Ballot,
     Change,
     Resolve,
-    T,
     Value,
 )
 from meshlb.errors import NoMajorityError, ValuesError
@@ -33,7 +32,7 @@ class Counting(ValuesInMemory):
 
     open = most = 0
 
-    def change_soon(
+    def change_soon[T](
         self,
         key: bytes,
         change: Change[T],
@@ -92,7 +91,7 @@ async def test_a_reader_waits_for_a_claim_until_it_counts_as_abandoned(autojump_
 class SlowParts(ValuesInMemory):
     """Takes a second for each change of a key that begins with `part`."""
 
-    def change_soon(
+    def change_soon[T](
         self,
         key: bytes,
         change: Change[T],
@@ -145,12 +144,12 @@ class Refusing(ValuesInMemory):
     refusal: ValuesError | None = None
     before_decision: Callable[[], object] | None = None
 
-    def _do(self, key: bytes, change: Change[T], since: Ballot | None = None) -> T:
+    def _do[T](self, key: bytes, change: Change[T], since: Ballot | None = None) -> T:
         if self.refusal is not None:
             raise self.refusal
         return super()._do(key, change, since)
 
-    async def change(self, key: bytes, change: Change[T], *, since: Ballot | None = None) -> T:
+    async def change[T](self, key: bytes, change: Change[T], *, since: Ballot | None = None) -> T:
         if key.startswith(DECISION_PREFIX) and self.before_decision is not None:
             self.before_decision()
             await trio.sleep(0.1)
@@ -218,7 +217,7 @@ class WithLowLimit(ValuesInMemory):
 
     value_bytes_max = 1_000
 
-    def change_soon(
+    def change_soon[T](
         self, key: bytes, change: Change[T], take: Callable[[T | Exception], None], **options: Any
     ) -> None:
         def limited(current: Value | None) -> tuple[Value | None, T]:
