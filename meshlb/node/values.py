@@ -264,7 +264,10 @@ class NodeValues:
     def is_standing_by(self) -> bool:
         """Whether this node turns Redis clients away, whom its partner serves if that runs."""
         casting_voter = self._agreement.casting_voter
-        return self.shared.rounds.turns_clients_away and casting_voter not in (None, self._mesh.name)
+        return self.shared.rounds.turns_clients_away and casting_voter not in (
+            None,
+            self._mesh.name,
+        )
 
     @property
     def why_not_voting(self) -> str:

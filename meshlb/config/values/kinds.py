@@ -24,8 +24,8 @@ from pydantic_core import CoreSchema, PydanticCustomError, core_schema
 
 from meshlb.bounded import keep_newest
 from meshlb.core.access.destinations import AllowedDestination
-from meshlb.core.networks import Networks, network_text
 from meshlb.core.expressions import ExpressionError, expression_of
+from meshlb.core.networks import Networks, network_text
 from meshlb.core.protocols.http.forwarded import as_ip
 from meshlb.core.protocols.http.placeholders import (
     CERTIFICATE_PLACEHOLDERS,

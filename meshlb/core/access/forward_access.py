@@ -15,8 +15,8 @@ from typing import Final, NamedTuple
 from urllib.parse import unquote_to_bytes
 
 from meshlb.core.access.destinations import ANY, AllowList
-from meshlb.core.networks import Networks
 from meshlb.core.expressions import Expression
+from meshlb.core.networks import Networks
 from meshlb.core.protocols.http.forwarded import Ip, as_ip
 from meshlb.errors import DownstreamError
 from meshlb.model import Address

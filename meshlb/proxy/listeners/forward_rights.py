@@ -19,8 +19,8 @@ from meshlb.core.access.forward_access import (
     AllowedAddresses,
     allowed_addresses_of,
 )
-from meshlb.core.networks import Networks
 from meshlb.core.expressions import expression_of
+from meshlb.core.networks import Networks
 from meshlb.core.protocols.http.forwarded import Ip, parse_address
 from meshlb.core.protocols.http.request import RequestHead
 from meshlb.errors import DownstreamError, UpstreamError

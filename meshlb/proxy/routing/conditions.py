@@ -11,8 +11,8 @@ from typing import Any, Final, Protocol
 from urllib.parse import unquote_plus
 
 from meshlb.bounded import BriefCache
-from meshlb.core.networks import Networks
 from meshlb.core.expressions import Expression, ExpressionError, expression_of
+from meshlb.core.networks import Networks
 from meshlb.core.protocols.http import path_patterns
 from meshlb.core.protocols.http.forwarded import UNKNOWN_CLIENT, parse_address
 from meshlb.core.protocols.http.path_readings import Respelled

@@ -11,8 +11,8 @@ from meshlb.core.access.forward_access import (
     AccessRule,
     allowed_addresses_of,
 )
-from meshlb.core.networks import Networks
 from meshlb.core.expressions import expression_of
+from meshlb.core.networks import Networks
 from meshlb.errors import DownstreamError
 from meshlb.model import Address
 
