@@ -6,6 +6,8 @@ no effect, so a migrated file means the same. Its other lines stay as they are.
 Those releases also read UTF-16, and certificates and keys in base64 or as a JSON string.
 """
 
+__lazy_modules__ = ["tomlkit"]
+
 import base64
 import codecs
 import os
@@ -13,6 +15,8 @@ from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
+
+import tomlkit
 
 from meshlb.config import paths
 from meshlb.config.includes import matching_names, parse_or_empty
@@ -119,8 +123,6 @@ def _migrated(content: bytes, document: Mapping[str, Any], protocols: Mapping[st
     pubsub = document.get("pubsub")
     if not removed and not isinstance(pubsub, dict):
         return content
-
-    import tomlkit  # Few nodes ever need it.
 
     editable = tomlkit.parse(text_of(Path(), content))
     for *table_path, option in removed:

@@ -6,7 +6,7 @@ A name resolves to the floating addresses that some node holds, or else to the n
 import random
 from collections.abc import Callable, Mapping, Sequence
 from socket import socket
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import trio
 
@@ -18,10 +18,8 @@ from meshlb.config.schema import DnsSettings
 from meshlb.core.addresses.dns_answers import NodeStanding, best_addresses, of_version
 from meshlb.net.containment import Contained, keep_running
 from meshlb.views import DnsView
-
-if TYPE_CHECKING:
-    from meshlb.nameserver.messages import Zones
-    from meshlb.nameserver.server import NameServer
+lazy from meshlb.nameserver.messages import Zones, answer
+lazy from meshlb.nameserver.server import NameServer
 
 IP_VERSIONS: Final = (4, 6)
 
@@ -75,10 +73,6 @@ class DelegatedNames:
         self.outcomes: Mapping[str, int] = {}
         if settings().dns is None:
             return
-        # dnspython is slow to import, and most nodes do not need it.
-        from meshlb.nameserver.messages import Zones, answer
-        from meshlb.nameserver.server import NameServer
-
         self._settings = settings
         self._mesh = mesh
         self._sockets = sockets
@@ -88,8 +82,6 @@ class DelegatedNames:
         self._why_degraded = why_degraded
         self._absent_addresses = absent_addresses
         self._is_leaving = False
-        self._zones_class = Zones
-        """The `Zones` class, which is imported only here."""
         self._text_records = text_records
         self._cached_text_records = text_records()
         self._cached_settings: DnsSettings | None = None
@@ -118,7 +110,7 @@ class DelegatedNames:
         ):
             dns = self._dns
             texts = self._text_records()
-            self._cached_zones = self._zones_class(
+            self._cached_zones = Zones(
                 dns.names, dns.nameservers, ttl_s=int(dns.ttl_s), texts=texts
             )
             self._cached_settings = dns
