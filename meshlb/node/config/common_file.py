@@ -794,12 +794,16 @@ class PushParticipant:
             True if this node keeps its file; False if it should apply the push.
         """
         is_edited_since_push = await _in_thread(is_edited_after, self.file.path, file, agreed.at_ms)
+        migrated_digest = (await _in_thread(migrated_push, file)).digest
         if not self._is_behind(agreed):
             return True  # A later push has arrived meanwhile.
 
-        # A member that only waits for an upgrade is counted as running the pushed file.
+        # A member that only waits for an upgrade is counted as running the pushed file. So is one
+        # that runs it without the lines that this release refuses.
         their_digests = [
-            file.digest if report.faults == (NEEDS_UPGRADE_MESSAGE,) else report.digest
+            file.digest
+            if report.faults == (NEEDS_UPGRADE_MESSAGE,) or report.digest == migrated_digest
+            else report.digest
             for report in self.peer_configs.values()
             if report.number >= agreed.number
         ]
