@@ -129,7 +129,9 @@ def _migrated(content: bytes, document: Mapping[str, Any], protocols: Mapping[st
         table: Any = editable
         for key in table_path:
             table = table[key]
-        del table[option]
+        # tomlkit deletes a subtable that stands apart from its listener, but then raises this.
+        with suppress(KeyError):
+            del table[option]
     if isinstance(pubsub, dict):
         del editable["pubsub"]
         editable["redis"] = {"sessions": False, **pubsub}

@@ -69,6 +69,13 @@ def test_pubsub_is_refused_and_becomes_redis_without_sessions(text: str) -> None
     assert "# Logs." in migrated(text)
 
 
+def test_a_subtable_that_stands_apart_from_its_listener_is_migrated_away() -> None:
+    text = f'{LISTENER}protocol = "udp"\n{POOL}'
+    assert migrated(f'{text}[listener.headers]\nremove_request = ["a"]\n') == text
+    parts = f"[listener.headers.set_request]\n{POOL}[listener.headers.set_response]\n"
+    assert migrated(text.replace(POOL, parts)) == text
+
+
 def test_a_listener_in_another_file_has_the_protocol_of_the_main_one() -> None:
     own = b'[[listener]]\nname = "a"\nmax_connections = 5\n'
     files = {"own": own + b"[listener.headers]\n", "node.toml": UDP.encode(), "key": b"\xff\0"}
