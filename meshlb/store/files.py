@@ -264,8 +264,10 @@ class KeyringFile(ClusterFile[KeyringState]):
 
     def save(self, value: KeyringState) -> None:
         self._write_markers(value)
-        super().save(value)
-        self._declare_markers_complete()
+        try:
+            super().save(value)
+        finally:  # A failed save removes `keyring.new` too.
+            self._declare_markers_complete()
 
     def _declare_markers_complete(self) -> None:
         """Create the empty `keyring.new`, which shows that every removal has its marker file."""

@@ -1,5 +1,6 @@
 """Small files are private, replaced as a whole, and of one cluster."""
 
+import resource
 import stat
 from collections.abc import Callable
 from pathlib import Path
@@ -188,6 +189,21 @@ def test_a_damaged_keyring_is_dispensable_only_with_complete_notes(
     path.write_bytes(content)
     file.load()  # This completes the notes.
     path.write_bytes(b"")
+    with pytest.raises(DamagedFileError):
+        file.load()
+
+
+def test_a_damaged_keyring_is_still_dispensable_after_a_failed_save(tmp_path: Path) -> None:
+    file = keyring_file(tmp_path, SHOP)
+    file.save(KEYRING)
+    limits = resource.getrlimit(resource.RLIMIT_FSIZE)
+    resource.setrlimit(resource.RLIMIT_FSIZE, (0, limits[1]))  # Like a full disk.
+    try:
+        with pytest.raises(StoreError):
+            file.save(KEYRING)
+    finally:
+        resource.setrlimit(resource.RLIMIT_FSIZE, limits)
+    (tmp_path / "keyring").write_bytes(b"")
     with pytest.raises(DamagedFileError):
         file.load()
 
