@@ -39,6 +39,7 @@ contexts = [
 ]
 nodes = MutualTls.load(cert=tls.cert, key=tls.key, ca=tls.cert, verify_names=False)
 assert min(nodes.client.security_level, nodes.server.security_level) >= 2
+assert not contexts[1].options & ssl.OP_IGNORE_UNEXPECTED_EOF
 older = lambda it: [each["name"] for each in it.get_ciphers() if each["protocol"] != "TLSv1.3"]
 print(json.dumps([(it.minimum_version, it.security_level, older(it)) for it in contexts]))
 """
@@ -84,6 +85,10 @@ def test_forbidden_ciphers_are_left_out_even_if_python_ignores_the_policy(config
 @pytest.mark.parametrize("line", ["MinProtocol = TLSv1.3", "CipherString = eNULL"])
 def test_a_policy_can_leave_only_tls_1_3(config: Path, line: str) -> None:
     assert {each[0] for each in contexts(config, line)} == {ssl.TLSVersion.TLSv1_3}
+
+
+def test_no_policy_makes_a_truncated_response_of_a_backend_look_complete(config: Path) -> None:
+    assert contexts(config, "Options = IgnoreUnexpectedEOF")
 
 
 def test_the_loss_of_tls_1_2_is_a_warning(config: Path) -> None:
