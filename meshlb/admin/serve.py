@@ -8,7 +8,7 @@ and in duration.
 
 import math
 from collections.abc import Callable, Sequence
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, suppress
 from functools import partial
 from typing import Final, cast
 
@@ -20,7 +20,8 @@ from hypercorn.events import Closed
 from hypercorn.trio.tcp_server import TCPServer
 from hypercorn.trio.worker_context import WorkerContext
 from hypercorn.typing import ASGIFramework, ConnectionState
-from starlette.types import ASGIApp, Receive, Scope, Send
+from hypercorn.utils import ClientDisconnectedError
+from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from meshlb.admin.callers import CONNECTION
 from meshlb.admin.guard import OPEN_PATHS, OPEN_TO_LOCAL_USERS, Guard, error_response
@@ -164,8 +165,14 @@ def _is_bug(error: Exception) -> bool:
 
 async def _report_bugs(app: ASGIApp, scope: Scope, receive: Receive, send: Send) -> None:
     """Call `app`, and report its bugs; Hypercorn would answer with 500, but log nothing."""
+
+    async def send_unless_gone(message: Message) -> None:
+        # A client may hang up at any time. Its request must still end as usual, and be logged.
+        with suppress(ClientDisconnectedError):
+            await send(message)
+
     try:
-        await app(scope, receive, send)
+        await app(scope, receive, send_unless_gone)
     except Exception as error:
         # If it has passed through Starlette, the API's exception handler has reported it.
         is_reported = any(frame.startswith("starlette.") for frame in frames_of(error))
