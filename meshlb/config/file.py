@@ -23,6 +23,7 @@ from meshlb.config.table_digests import table_digests
 from meshlb.config.values.include_patterns import is_pushed
 from meshlb.core.configuration.common_file import digest_of
 from meshlb.errors import ConfigError
+from meshlb.files.existence import file_exists
 from meshlb.files.foreign_paths import is_trusted, open_to_read
 
 BACKUP_INFIX: Final = ".before-push-"
@@ -173,7 +174,7 @@ class ConfigFile:
     def _replace_in_place(self, target: Path, content: bytes) -> None:
         """Overwrite the file. If a failure damages it, a recovery copy stays for `recover`."""
         # An existing recovery copy means that an earlier replacement has not finished.
-        was_intact = not self._recovery_path.exists()
+        was_intact = not file_exists(self._recovery_path)
         old_content = target.read_bytes()
         recovery_copy = {self._recovery_path: NewFile(content, 0o600)}
         with suppress(OSError), drafts(self._recovery_path, recovery_copy) as staged:

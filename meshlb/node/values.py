@@ -28,6 +28,7 @@ from meshlb.core.consensus.events import FitnessChanged
 from meshlb.core.consensus.value import VotersList
 from meshlb.core.fitness.checks import Check, Duty, Reading
 from meshlb.errors import StoreError
+from meshlb.files.existence import file_exists
 from meshlb.net import alarms
 from meshlb.net.containment import keep_running, run_once
 from meshlb.net.job_thread import CommitThread
@@ -176,7 +177,7 @@ class NodeValues:
             is_behind=is_marked_behind(directory / VALUES_FOLDER),
             is_standalone=settings.cluster is None,
         )
-        agreement.has_minority_changes = (directory / VALUES_FOLDER / AHEAD_FILE).exists()
+        agreement.has_minority_changes = file_exists(directory / VALUES_FOLDER / AHEAD_FILE)
         return agreement
 
     def _mark_ahead(self, is_ahead: bool) -> None:

@@ -7,6 +7,7 @@ from typing import Final
 import structlog
 
 from meshlb.errors import StoreError
+from meshlb.files.existence import file_exists
 
 ASIDE: Final = ".unusable"
 """The suffix of unusable files that were set aside, that is, renamed instead of deleted.
@@ -21,7 +22,7 @@ _log = structlog.get_logger(__name__)
 def unused_suffix(*paths: Path) -> str:
     """Return the first of `.unusable`, `.2.unusable`, … that is still unused for all `paths`."""
     suffixes = chain([ASIDE], (f".{number}{ASIDE}" for number in count(2)))
-    return next(s for s in suffixes if not any(Path(f"{path}{s}").exists() for path in paths))
+    return next(s for s in suffixes if not any(file_exists(Path(f"{path}{s}")) for path in paths))
 
 
 class DamagedFileError(StoreError):

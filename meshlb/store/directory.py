@@ -20,6 +20,7 @@ from typing import Literal
 import structlog
 
 from meshlb.errors import StoreError, UnusableStoreError
+from meshlb.files.existence import file_exists
 from meshlb.store.damaged_files import ASIDE
 from meshlb.store.environment import lock_directory
 from meshlb.store.integrity import DATA_FILE, PINS, Owner, set_aside, set_aside_if_empty
@@ -123,7 +124,7 @@ def open_pins(data_dir: Path, owner: Owner, *, on_unusable: OnUnusable) -> LmdbP
     """Open the stick table of `owner` with `open_or_replace`; the caller closes it."""
     set_aside_if_empty(data_dir)
     with contextlib.suppress(OSError):
-        if (data_dir / JOURNAL_FILE).stat().st_size and not (data_dir / DATA_FILE).exists():
+        if (data_dir / JOURNAL_FILE).stat().st_size and not file_exists(data_dir / DATA_FILE):
             # The journal belongs to an LMDB file that was moved away.
             set_aside(data_dir, *JOURNAL_FILES)
     return open_or_replace(

@@ -25,6 +25,7 @@ import lmdb
 
 from meshlb.errors import DamagedStoreError, StoreError, UnusableStoreError
 from meshlb.files.atomic_writes import fsync_directory
+from meshlb.files.existence import file_exists
 from meshlb.hooks import Notification
 from meshlb.store import integrity, lock_file
 from meshlb.store.integrity import Owner
@@ -343,7 +344,7 @@ def _create_if_missing(directory: Path) -> None:
     path = directory / integrity.DATA_FILE
     temporary_path = directory / f"{integrity.DATA_FILE}.new"
     try:
-        if path.exists() and path.stat().st_size:
+        if file_exists(path) and path.stat().st_size:
             return
         temporary_path.unlink(missing_ok=True)
         with lmdb.open(str(temporary_path), subdir=False, lock=False, mode=0o600) as environment:

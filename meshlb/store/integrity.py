@@ -24,6 +24,7 @@ import structlog
 
 from meshlb.errors import DamagedStoreError, StoreError, UnusableStoreError
 from meshlb.files.atomic_writes import fsync_directory
+from meshlb.files.existence import file_exists
 from meshlb.files.kept_program import child_python
 from meshlb.records import dataclass
 from meshlb.store import walk
@@ -222,7 +223,7 @@ def check_owner(directory: Path, owner: Owner, *, contents: str = PINS) -> None:
     if saved_text == expected_text.encode():
         return
 
-    if saved_text is not None and (directory / DATA_FILE).exists():
+    if saved_text is not None and file_exists(directory / DATA_FILE):
         try:
             saved = Owner(**tomllib.loads(saved_text.decode()))
         except ValueError, TypeError:
@@ -271,7 +272,7 @@ def set_aside(directory: Path, *other_files: str) -> Path:
     names = [
         name
         for name in (DATA_FILE, LOCK_FILE, OWNER_FILE, CLEAN_FILE, RELEASE_FILE, *other_files)
-        if (directory / name).exists()
+        if file_exists(directory / name)
     ]
     suffix = unused_suffix(*(directory / name for name in names))
     try:

@@ -34,6 +34,7 @@ from meshlb.cli.exit_codes import CommandUsageError
 from meshlb.config.stored_files import migrated_files
 from meshlb.errors import WireError
 from meshlb.files.atomic_writes import fsync_directory, replacing
+from meshlb.files.existence import file_exists
 from meshlb.wire import backup
 from meshlb.wire.codec import decode
 
@@ -189,7 +190,7 @@ def refuse_to_overwrite_sessions(path: Path, key: bytes) -> None:
     Call this if the new backup has no sessions: neither pins nor Redis data. A cluster that has
     lost them all should not replace the backup that still has them.
     """
-    if not path.exists() or not path.stat().st_size:
+    if not file_exists(path) or not path.stat().st_size:
         return
     with path.open("rb") as file, suppress(ArchiveError):
         counts = verify(file, key)

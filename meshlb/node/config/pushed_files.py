@@ -23,6 +23,7 @@ from meshlb.config.file import BACKUP_INFIX, unused_backup_path
 from meshlb.config.loader import read_content
 from meshlb.core.configuration.common_file import AttachedFile, PushedFile
 from meshlb.errors import ConfigError
+from meshlb.files.existence import file_exists
 lazy from meshlb.config.certificates.loading import names_in
 
 NEW_FILE_MODE: Final = 0o640
@@ -190,7 +191,7 @@ def _differing_attachments(config_path: Path, file: PushedFile) -> Iterator[_Dif
                 [f"{name} is not in {folder}: a push writes files only to that folder or below it"]
             )
         try:
-            local_content = read_content(path) if path.exists() else None
+            local_content = read_content(path) if file_exists(path) else None
         except ValueError as error:
             raise ConfigError([str(error)]) from None
         except OSError as error:  # The node may not enter a folder on the way.

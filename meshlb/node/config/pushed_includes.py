@@ -16,6 +16,7 @@ from meshlb.config.file import unused_backup_path
 from meshlb.config.loader import read_content
 from meshlb.core.configuration.common_file import PushedFile
 from meshlb.errors import ConfigError
+from meshlb.files.existence import file_exists
 from meshlb.node.config.pushed_files import FORCE_HINT, NEW_FILE_MODE
 
 
@@ -62,7 +63,7 @@ def include_changes_for(
         replaced = [
             pushed_name
             for pushed_name in pushed
-            if folder / pushed_name in changes and (folder / pushed_name).exists()
+            if folder / pushed_name in changes and file_exists(folder / pushed_name)
         ]
         if replaced or not_in_push:
             _refuse_unrelated_files(config_path.absolute(), file.content, [*replaced, *not_in_push])

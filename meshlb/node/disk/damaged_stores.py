@@ -28,6 +28,7 @@ from meshlb.cluster.options import ClusterOptions
 from meshlb.cluster.peer_copies import PeerSurvey, why_incomplete
 from meshlb.cluster.secrets import ClusterKeys
 from meshlb.errors import DamagedStoreError, StoreError, UnusableStoreError
+from meshlb.files.existence import file_exists
 from meshlb.model import NodeName
 from meshlb.node.supervision import sd_notify
 from meshlb.store import LmdbPins, Owner
@@ -95,7 +96,7 @@ async def replace_damaged_stores(
 
     for store_name, folder in folders.items():
         try:
-            if (folder / DATA_FILE).exists() and (folder / DATA_FILE).stat().st_size:
+            if file_exists(folder / DATA_FILE) and (folder / DATA_FILE).stat().st_size:
                 os.close(lock_directory(folder))  # Raises if another process is using the store.
                 # `forcing_full_check` makes the store read every page when it is opened.
                 with _start_timeout_extended(), forcing_full_check(folder):
@@ -122,7 +123,7 @@ async def replace_damaged_stores(
     if survey.is_alone:
         raise first_damage
     # The file `AHEAD_FILE` marks values with writes that no majority has adopted yet.
-    if CONTENTS in damages and (folders[CONTENTS] / AHEAD_FILE).exists():
+    if CONTENTS in damages and file_exists(folders[CONTENTS] / AHEAD_FILE):
         raise DamagedStoreError(
             f"{damages[CONTENTS]}. But they lack the writes that this node has confirmed without a"
             " majority, so deleted sessions may return"

@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Final
 
 from meshlb.files.atomic_writes import fsync_directory
+from meshlb.files.existence import file_exists
 from meshlb.store.journal import JOURNAL_FILE
 
 AHEAD_FILE: Final = "ahead"
@@ -23,7 +24,7 @@ _MARK_FILES: Final = {True: "behind", False: "not-behind"}
 
 def is_marked_behind(directory: Path) -> bool:
     """Return whether the values in `directory` are marked as lacking confirmed writes."""
-    return (directory / _MARK_FILES[True]).exists()
+    return file_exists(directory / _MARK_FILES[True])
 
 
 def mark_behind(directory: Path, *, is_behind: bool) -> None:
@@ -31,7 +32,7 @@ def mark_behind(directory: Path, *, is_behind: bool) -> None:
     old_path = directory / _MARK_FILES[not is_behind]
     new_path = directory / _MARK_FILES[is_behind]
     with suppress(OSError):
-        if old_path.exists():
+        if file_exists(old_path):
             if not is_behind:
                 # With `flush = "second"`, the writes by which the store has caught up may still
                 # be unflushed, and have to reach the disk before the mark is removed.
@@ -39,7 +40,7 @@ def mark_behind(directory: Path, *, is_behind: bool) -> None:
                     os.fdatasync(journal)
             old_path.replace(new_path)
             fsync_directory(directory)
-        elif not new_path.exists():
+        elif not file_exists(new_path):
             new_path.touch(0o600)
 
 

@@ -52,6 +52,7 @@ from meshlb.bounded import UNUSED_S, RecentCache, cache_key
 from meshlb.core.consensus.ballots import next_ballot
 from meshlb.core.consensus.value import Ballot, Record, Value
 from meshlb.errors import SealError, StoreError, UnusableStoreError
+from meshlb.files.existence import file_exists
 from meshlb.records import dataclass
 from meshlb.store.directory import OnUnusable, open_or_replace
 from meshlb.store.environment import INITIAL_MAP_BYTES, CommitFailure, Environment
@@ -198,8 +199,9 @@ def open_values(
     directory = data_dir / VALUES_FOLDER
     _remove_old_given_up(data_dir / GIVEN_UP_FOLDER, directory / DATA_FILE)
     set_aside_if_empty(directory)
-    if (directory / JOURNAL_FILE).exists() and not (directory / DATA_FILE).exists():
-        set_aside(directory, JOURNAL_FILE)  # It belongs to an LMDB file that was moved away.
+    with contextlib.suppress(OSError):
+        if file_exists(directory / JOURNAL_FILE) and not file_exists(directory / DATA_FILE):
+            set_aside(directory, JOURNAL_FILE)  # It belongs to an LMDB file that was moved away.
     return open_or_replace(
         lambda: LmdbValues(directory, keyring, owner=owner, is_durable=is_durable),
         directory,

@@ -1,4 +1,9 @@
+import errno
+import os
+from contextlib import suppress
+from itertools import count
 from pathlib import Path
+from typing import Any
 
 import pytest
 import structlog
@@ -54,4 +59,28 @@ def test_a_store_in_use_is_not_put_aside(tmp_path: Path) -> None:
     store = open_pins(tmp_path, SHOP, on_unusable="stop")
     with pytest.raises(StoreError, match="in use"):
         open_pins(tmp_path, SHOP, on_unusable="empty")
+    store.close()
+
+
+@pytest.mark.parametrize("failing_call", range(6))
+def test_one_io_error_does_not_make_a_store_look_missing(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, failing_call: int
+) -> None:
+    store = open_pins(tmp_path, SHOP, on_unusable="stop")
+    store.put(a_key(), a_pin())
+    store.close()
+    calls = count()
+    real_stat = os.stat
+
+    def stat(path: Any, **options: Any) -> os.stat_result:
+        if str(path).endswith("/data.mdb") and next(calls) == failing_call:
+            raise OSError(errno.EIO, os.strerror(errno.EIO))
+        return real_stat(path, **options)
+
+    with monkeypatch.context() as patch, suppress(OSError, StoreError):
+        patch.setattr(os, "stat", stat)
+        open_pins(tmp_path, SHOP, on_unusable="stop").close()
+
+    store = open_pins(tmp_path, SHOP, on_unusable="stop")
+    assert store.get(a_key()) is not None
     store.close()
