@@ -125,6 +125,9 @@ class SoapHeaderReader:
 
     def _make_parser(self, charset: str | None) -> expat.XMLParserType:
         parser = expat.ParserCreate(charset)
+        # After an unfinished tag, expat would wait for twice as many bytes, though the Header may
+        # be complete. `PARSE_CALLS_MAX` bounds the cost of reading such a tag again.
+        parser.SetReparseDeferralEnabled(False)
         parser.StartDoctypeDeclHandler = self._on_doctype
         if charset is None:
             parser.XmlDeclHandler = self._on_xml_declaration

@@ -247,3 +247,12 @@ def test_expect_continue_is_dropped_once_the_body_has_been_read() -> None:
     said = with_soap_header(waiting, {"{urn:x}Key": b"k"})
     assert (said.expect_continue, said.lines_to_forward) == (False, plain.lines_to_forward)
     assert waiting.expect_continue  # It is remembered, and others send the same.
+
+
+def test_the_search_ends_with_the_header_wherever_a_long_tag_is_split() -> None:
+    declarations = " ".join(f'xmlns:n{number}="urn:example:{number}"' for number in range(40))
+    text = envelope(element("{urn:x}Other", f"<long {declarations}/>"), KEY).encode()
+    start = text.index(b"<long")
+    for cut in range(start, text.index(b"/>", start)):
+        pieces = text[:start], text[start:cut], text[cut:]
+        assert read(pieces) == ({CLIENT_ID: b"k-1"}, True), cut
