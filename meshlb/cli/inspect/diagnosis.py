@@ -283,7 +283,7 @@ def check_open_file_limit(
             if line.startswith("Max open files"):
                 hard_limit = line.split()[4]
                 allowed = resource.RLIM_INFINITY if hard_limit == "unlimited" else int(hard_limit)
-    if 0 <= allowed < needed:  # RLIM_INFINITY is negative.
+    if allowed < needed:
         yield doctor_finding(
             f"the node may open {allowed:,} files, but needs {needed:,} when all listeners reach"
             " `max_connections`",
@@ -350,7 +350,6 @@ def check_disk(
 
 def _nearest_existing_folder(folder: Path) -> Path:
     """Return `folder`, or if that does not exist yet, its nearest ancestor that does."""
-    # Unlike `Path.exists`, this does not raise if the user may not enter a parent.
     return next(filter(os.path.exists, (folder, *folder.absolute().parents)))
 
 

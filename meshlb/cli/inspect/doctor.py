@@ -74,7 +74,7 @@ def with_config_argument[R](function: Callable[..., R]) -> Callable[..., R]:
     @click.argument("config", type=CONFIG_PATH_TYPE, default=DEFAULT_FOLDER / CONFIG_NAME)
     @functools.wraps(function)
     def wrapper(*args: Any, client: AdminClient, config: Path, **kwargs: Any) -> R:
-        # Unlike `Path.exists`, this is also False if the user may not enter the folder.
+        # This is also False if the user may not enter the folder.
         if not os.path.exists(config):
             if config == DEFAULT_FOLDER / CONFIG_NAME:
                 advice = advice_for_unreachable_node()
