@@ -37,6 +37,7 @@ from meshlb.config.credential_files import TOKEN, digest_of, history_path
 from meshlb.config.loader import read_content
 from meshlb.config.schema import ClusterSettings
 from meshlb.core.configuration.keyring import KeyBook
+from meshlb.files.existence import file_exists
 from meshlb.files.foreign_paths import open_to_read
 from meshlb.store.files import keyring_file
 from meshlb.wire.seal import cluster_label
@@ -161,7 +162,7 @@ def inviting_secret(
             # that the node has cached in `file`. During `meshlb init`, only that content exists so
             # far.
             on_disk = Path(str(file))
-            content = read_content(on_disk if on_disk.exists() else file, open_to_read)
+            content = read_content(on_disk if file_exists(on_disk) else file, open_to_read)
             if not content.strip():
                 raise ValueError(f"{on_disk}: the file is empty")
             if (TOKEN, digest_of(content)) in revoked:
@@ -198,7 +199,7 @@ def collect_node_files(config: Path, own_host: str) -> InvitationFiles:
     for name in (config.name, *files_needed_by(config), *CLI_FILES, *_cli_ca_file(config.parent)):
         # A credential's history file lists the values that it has replaced.
         for path in (config.parent / name, history_path(config.parent / name)):
-            if path == config or (path.is_file() and _should_read(path)):
+            if path == config or (file_exists(path) and path.is_file() and _should_read(path)):
                 with open_to_read(path) as file:
                     mode = os.fstat(file.fileno()).st_mode & 0o777
                     content[str(path.relative_to(config.parent))] = mode, file.read()

@@ -23,6 +23,7 @@ from meshlb.config.loader import read_content
 from meshlb.config.schema import binds_of
 from meshlb.config.state_folder import with_state_folder
 from meshlb.errors import ConfigError
+from meshlb.files.existence import file_exists
 from meshlb.files.foreign_paths import open_to_read
 from meshlb.model import Address
 from meshlb.net.sockets.tcp import can_bind
@@ -118,7 +119,7 @@ def _new_files(
     )
     seeds = [str(Address(str(new), cluster_address.port)) for new in reachable]
     texts = {path_to_edit: with_seeds(renumbered(_read_text(path_to_edit), changes), seeds)}
-    if environment.exists():
+    if file_exists(environment):
         texts[environment] = renumbered(_read_text(environment), changes)
     return {str(path): (PUBLIC_MODE, text.encode()) for path, text in texts.items()}
 

@@ -20,6 +20,7 @@ from typing import Final
 
 from meshlb.config.loader import read_users
 from meshlb.config.schema.route import CONDITIONS, FURTHER_CONDITIONS
+from meshlb.files.existence import file_exists
 from meshlb.foreign_config import defaults
 from meshlb.foreign_config.addresses import backend_address
 from meshlb.foreign_config.draft import (
@@ -643,7 +644,14 @@ class _Reader:
     def client_ca_options(self, ingress: HostIngress, secret: str) -> Options:
         """Return the TLS options for the CA in a Secret, and for its CRL if that is mounted."""
         folder = Path(self._secret_folder(ingress.name.namespace, secret))
-        crl_option = {"client_crl": str(folder / "ca.crl")} if (folder / "ca.crl").exists() else {}
+        try:
+            has_crl = file_exists(folder / "ca.crl")
+        except OSError as error:
+            raise ValueError(
+                f"cannot tell whether {folder} has a ca.crl: {error.strerror}."
+                " Import as a user who may read the Secret"
+            ) from None
+        crl_option = {"client_crl": str(folder / "ca.crl")} if has_crl else {}
         return {"client_ca": str(folder / "ca.crt"), **crl_option}
 
     def add_service_pool(self, ingress: HostIngress, service: str, port: str, pool: Options) -> str:

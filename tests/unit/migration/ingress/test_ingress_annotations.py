@@ -1,6 +1,7 @@
 """What annotations of ingress-nginx become, or what people are told in place of them."""
 
 import tomllib
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -167,3 +168,11 @@ def test_the_cookie_comes_before_the_hash_and_the_hash_before_the_method(
 def test_a_snippet_can_remove_a_header_from_responses() -> None:
     listener = whole_listener(read("configuration-snippet: 'proxy_hide_header X-Powered-By;'"))
     assert listener["headers"]["remove_response"] == ["X-Powered-By"]
+
+
+def test_a_revocation_list_that_cannot_be_examined_is_not_left_out(tmp_path: Path) -> None:
+    (tmp_path / "ca").mkdir()
+    (tmp_path / "ca" / "ca.crl").symlink_to("ca.crl")
+    text = INGRESS % "nginx.ingress.kubernetes.io/auth-tls-secret: default/ca"
+    notes = imported(text, tmp_path).notes.lines()
+    assert any("cannot tell whether" in note for note in notes)
