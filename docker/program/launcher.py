@@ -15,6 +15,9 @@ CA_BUNDLES = (
 if bundle := next(filter(os.path.isfile, CA_BUNDLES), None):
     os.environ.setdefault("SSL_CERT_FILE", bundle)
 
+# The bundled Python looks for time zones only below its own prefix, which has none.
+os.environ.setdefault("PYTHONTZPATH", "/usr/share/zoneinfo")
+
 # Workers must not load the modules of another Python either.
 os.environ.pop("PYTHONHOME", None)
 os.environ.pop("PYTHONPATH", None)

@@ -554,6 +554,7 @@ def test_the_first_week_of_a_machine(network: Network, tmp_path: Path) -> None:
     machine.says("systemctl", "stop", "web")
     machine.says(*init)
     machine.says("meshlb", "status")
+    machine.says("meshlb", "events", "--since=2020-01-01 09:00 Asia/Tokyo")  # It finds time zones.
 
     # Its access log is rotated while it is written.
     log = "/var/log/meshlb/access.log"
