@@ -28,6 +28,7 @@ MARKED_VALUES: dict[str, tuple[Any, str]] = {
     "client_header": (Literal["X-Forwarded-For", "Forwarded"], '"X-Forwarded-For" or "Forwarded"'),
     "ephemeral": (StrictBool, "true or false"),
     "login_host": (Literal["host", "forwarded"], '"host" or "forwarded"'),
+    "preempt": (StrictBool, "true or false"),
     "proxy_protocol_from": (NetworkList, 'a list of networks, such as ["10.0.0.0/8", "::1"]'),
     "trusted_headers": (
         tuple[Annotated[str, public_text(HEADER_NAME, "a name")], ...],
@@ -35,6 +36,9 @@ MARKED_VALUES: dict[str, tuple[Any, str]] = {
     ),
 }
 """The type of each marked option, and its description. The installed schema lacks them."""
+
+TABLES = {"ephemeral": "node", "preempt": "cluster"}
+"""The table of each marked option that does not belong to a listener."""
 
 config = Path(sys.argv[1])
 parse_toml = tomllib.loads
@@ -60,9 +64,9 @@ def marked_faults(new: Any, old: Any, place: tuple[Any, ...] = ()) -> Iterator[s
 
 def fault_of(name: str, table: dict[str, Any], place: tuple[Any, ...]) -> str | None:
     """Return what is wrong with the marked option `name` of the `table` at `place`."""
-    if name == "ephemeral":
-        if place != ("node",):
-            return "move this line directly under [node]"
+    if name in TABLES:
+        if place != (TABLES[name],):
+            return f"move this line directly under [{TABLES[name]}]"
     elif place[:-1] != ("listener",):
         return "move this line directly under [[listener]], above the tables of that listener"
     else:

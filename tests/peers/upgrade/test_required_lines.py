@@ -98,6 +98,7 @@ MARKED_LINES = {
     'trusted_headers = ["Remote-User"]': True,
     'trusted_headers = ["Remote User"]': False,
     "ephemeral = true": False,
+    "preempt = false": False,
 }
 """Lines for an HTTP listener, and whether they are right."""
 
@@ -112,9 +113,15 @@ def test_the_package_refuses_the_marked_lines_that_the_node_would(tmp_path: Path
     start = f'{pool}[[listener]]\nname = "web"\nbind = "127.0.0.1:80"\npool = "app"\n'
     udp = start.replace("[pool.app]", "[pool.app]\nhealth = false") + 'protocol = "udp"'
     header = '#0.11: client_header = "Forwarded"\n'
+    cluster = (
+        f'[cluster]\nname = "a"\nsecrets = ["{new_secret()}"]\nbind = "127.0.0.1:7946"\n'
+        'addresses = ["192.0.2.1"]\n'
+    )
     texts = {
         **{f"{start}#0.11: {line}": is_right for line, is_right in MARKED_LINES.items()},
         f"[node]\n#0.11: ephemeral = true\n{start}": True,
+        f"{cluster}#0.11: preempt = false\n{start}": True,
+        f'{cluster}#0.11: preempt = "no"\n{start}': False,
         f"{start}[listener.timeouts]\n{header}": False,
         f'{start}protocol = "tcp"\n{header}': False,
         f'[node]\nkernel_relay = "off"\n{start}': False,
