@@ -43,7 +43,12 @@ config_diagnostics = 1
 openssl_conf = init
 [init]
 providers = providers
+engines = engines
 ssl_conf = ssl
+[engines]
+loader_attic = engine
+[engine]
+init = 1
 [providers]
 default = active
 legacy = active
