@@ -231,6 +231,10 @@ def test_a_file_of_0_10_0_that_lacks_a_line_stops_the_upgrade_before_anything_is
     configure(machine, ('kernel_relay = "off"', ""))
     configure(machine, (listener, f'{listener}\n#0.11: proxy_protocol_from = ["10.0.0.0/8"]'))
     assert version_after_a_boot() == "0.10.0"
+    if state == "stopped":  # The machine may also boot before dpkg has configured the package.
+        machine.says("dpkg", "--unpack", "/srv/new.deb")
+        machine.says("test", "-f", "/usr/lib/meshlb/current/ssl/openssl.cnf")
+        assert version_after_a_boot() != "0.10.0"
     done = upgrade()
     assert done.returncode == 0, done
     assert version_after_a_boot() != "0.10.0"
