@@ -43,7 +43,12 @@ config_diagnostics = 1
 openssl_conf = init
 [init]
 providers = providers
+engines = engines
 ssl_conf = ssl
+[engines]
+loader_attic = engine
+[engine]
+init = 1
 [providers]
 default = active
 legacy = active
@@ -226,6 +231,10 @@ def test_a_file_of_0_10_0_that_lacks_a_line_stops_the_upgrade_before_anything_is
     configure(machine, ('kernel_relay = "off"', ""))
     configure(machine, (listener, f'{listener}\n#0.11: proxy_protocol_from = ["10.0.0.0/8"]'))
     assert version_after_a_boot() == "0.10.0"
+    if state == "stopped":  # The machine may also boot before dpkg has configured the package.
+        machine.says("dpkg", "--unpack", "/srv/new.deb")
+        machine.says("test", "-f", "/usr/lib/meshlb/current/ssl/openssl.cnf")
+        assert version_after_a_boot() != "0.10.0"
     done = upgrade()
     assert done.returncode == 0, done
     assert version_after_a_boot() != "0.10.0"
@@ -554,6 +563,7 @@ def test_the_first_week_of_a_machine(network: Network, tmp_path: Path) -> None:
     machine.says("systemctl", "stop", "web")
     machine.says(*init)
     machine.says("meshlb", "status")
+    machine.says("meshlb", "events", "--since=2020-01-01 09:00 Asia/Tokyo")  # It finds time zones.
 
     # Its access log is rotated while it is written.
     log = "/var/log/meshlb/access.log"
