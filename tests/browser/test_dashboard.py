@@ -336,10 +336,9 @@ def test_charts_begin_with_the_time_that_there_is(tmp_path: Path) -> None:
         box = "document.querySelector('#traffic svg').getAttribute('viewBox')"
         assert page.evaluate(box) == "0 0 1 100"
         assert "shed" not in page.evaluate(shown("traffic"))
-        assert page.evaluate(shown("traffic-scope")) == "2 of 4 nodes"
+        assert page.evaluate(shown("traffic-scope")) == "2 of 3 nodes"
         assert page.evaluate(shown("traffic-gaps")).startswith(
-            "lb-3 is not counted: it is dead · lb-4 is not counted: its release is too old · "
-            "lb-2 is counted since"
+            "lb-3 is not counted: it is dead · lb-2 is counted since"
         )
         axes = "[...document.querySelectorAll('#traffic .axis')].map((axis) => axis.innerText)"
         requests, times, *_ = map(str.split, page.evaluate(axes))

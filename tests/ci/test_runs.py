@@ -21,6 +21,7 @@ from tests.peers.harness.kubernetes import program
 
 PYTHON = f'exec {shlex.quote(sys.executable)} "$@"'
 MAKE = """
+[ "$1" != --jobs=2 ] || { make "$2" && exec make "$3"; exit; }
 echo "${AS:-}$1 $(ulimit -Sn)" >> build/made
 [ "$1" != "${BROKEN:-}" ] || exit 2
 [ -z "${AS:-}" ] || exit 0

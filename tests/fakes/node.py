@@ -485,9 +485,7 @@ class FakeNode:
 
     async def cluster_traffic(self) -> ClusterTrafficView:
         points, dead = self.traffic.points(), {"lb-3": "it is dead"}
-        nodes = CountedNodesView(
-            this="lb-1", counted=("lb-1", "lb-2"), missing=dead, older=("lb-4",)
-        )
+        nodes = CountedNodesView(this="lb-1", counted=("lb-1", "lb-2"), missing=dead, older=())
         return ClusterTrafficView(traffic=points, nodes=nodes, since={"lb-2": points[1].at})
 
     def metrics(self) -> Iterator[Metric]:

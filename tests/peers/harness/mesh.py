@@ -180,7 +180,7 @@ protocol = "{plan.protocol}"
 pool = "app"
 {plan.listener}
 timeouts = {plan.timeouts}
-max_head = "{plan.max_head}"
+{f'max_head = "{plan.max_head}"' if plan.protocol in ("http", "forward") else ""}
 
 [pool.app]
 {f'balance = "{plan.balance}"' if plan.balance else ""}

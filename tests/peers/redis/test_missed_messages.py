@@ -264,6 +264,8 @@ def test_past_the_limit_both_sides_disconnect_the_subscribers_of_the_lost_channe
     counted(mesh, "news", 3)
     network.cut([absent.place], [here.place, other.place])
     wait_until(lambda: alive(absent) == {absent.name}, "the node is alone")
+    # An open link would take the first message, and deliver it after the cut.
+    wait_until(lambda: LINK_CLOSED in here.output(), "the other side has closed its link")
     for node in (here, absent):  # Both sides drop messages.
         with client(node) as redis:
             for _ in range(40):

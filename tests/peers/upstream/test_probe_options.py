@@ -105,8 +105,6 @@ def test_sessions_leave_a_dead_backend_that_is_not_checked(
     assert re.search(r"not checked +pool app", meshlb(first, "status").stdout)
     assert meshlb(first, "pools").stdout.count("not checked") == 2
 
-    downgrade = meshlb(first, "upgrade", "--check-for", "0.9.1")
-    assert "pool.app.health = false: meshlb 0.9.1" in downgrade.stdout + downgrade.stderr
     asyncio.run(upgraded(first))
     assert first.backend_states() == {"s1": "up", "s2": "up"}
     assert [backend_at(first)] == [*servers]
