@@ -10,7 +10,7 @@ There are two ways to do that:
 import math
 import random
 from collections.abc import Awaitable, Callable, Collection, Hashable, Iterable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from typing import Final, Generic, NamedTuple, TypeVar
 
 import trio
@@ -128,7 +128,8 @@ class Waiter:
         The condition is checked after each `wake`, and every `poll_s`. Time in which this process
         itself is stalled does not count towards `timeout_s`.
         """
-        with own_time.move_on_after(timeout_s):
+        # While any time-out of `own_time` runs, each other one costs a wake-up after it has ended.
+        with nullcontext() if timeout_s == math.inf else own_time.move_on_after(timeout_s):
             while True:
                 woken = self._woken  # `is_done` itself may cause a `wake`.
                 if is_done():
