@@ -70,6 +70,7 @@ def test_a_new_dear_file_joins_the_shortest_turn_and_others_stay() -> None:
         "tests/peers/test_cheap.py": Cost(0.1, turn=1),
         "tests/peers/test_huge.py": Cost(9_000, turn=1),
         "tests/peers/test_vast.py": Cost(9_000, turn=3),
+        "tests/peers/test_long.py": Cost(9_000, turn=4),
         STANDARD: Cost(600),
     }
-    assert [turns.assigned(table)[row].turn for row in table] == [2, 0, 1, 3, 0]
+    assert [turns.assigned(table)[row].turn for row in table] == [2, 0, 1, 3, 4, 0]
