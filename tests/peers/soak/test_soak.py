@@ -10,7 +10,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from tests.peers.harness.child import PYTHON, Child, wait_until
+from tests.peers.harness.child import PYTHON, REPOSITORY, Child, wait_until
 from tests.peers.soak.judge import NODE_KILLED, Cause, Harm, Incident, Judge
 from tests.peers.soak.logs import LogReader
 from tests.peers.soak.resources import growth
@@ -34,7 +34,9 @@ def test_a_kill_ends_the_successor_of_a_node_but_no_reader_of_its_log(tmp_path: 
     successor.start()
     reader.start()
     wait_until(lambda: "started" in reader.output(), "both are running")
-    kill(SimpleNamespace(name="lb-2", folder=tmp_path, status=no_answer, kill=lambda: None))
+    node = SimpleNamespace(name="lb-2", folder=tmp_path, cwd=REPOSITORY, status=no_answer)
+    node.kill = lambda: None
+    kill(node)
     assert (successor.wait(), reader.terminate()) == (-signal.SIGKILL, -signal.SIGTERM)
 
 
