@@ -56,7 +56,8 @@ class ClockedHost(Host):
         assert self.values is not None
         stored = self.values.consensus.stored_time or StoredTime()
         clock = ClusterClock(self.name, stored, self.world.now, self.wall_ms())
-        self.clock, self.values.clock_ms = clock, lambda: clock.date_ms(self.world.now)
+        self.clock = clock
+        self.values.clock_ms = self.values.rounds.clock_ms = lambda: clock.date_ms(self.world.now)
         self.values.rounds.on_cluster_changed.subscribe(self._review)
         self._tick()
 
