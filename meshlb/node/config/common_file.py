@@ -855,8 +855,12 @@ class PushParticipant:
         if self.file.digest != file.digest and await self._skip_if_outdated(agreed, file):
             return True
 
-        async def already_committed() -> AgreedFile:
-            return agreed
+        def is_superseded() -> bool:
+            """Return whether this node has applied a later push while this attempt has waited."""
+            return self._handled_push[0] > agreed.number
+
+        async def already_committed() -> AgreedFile | None:
+            return None if is_superseded() else agreed
 
         try:
             with as_config_errors():
@@ -878,6 +882,8 @@ class PushParticipant:
                     **await _in_thread(find_attachment_writes),
                     **await _in_thread(find_include_changes),
                 }
+                if is_superseded():
+                    return True
                 has_all_files = self.file.digest == file.digest and not file_changes
                 # The digest leaves out attachments, which may be on disk without being in force.
                 if has_all_files and self._reloader.loaded_at > agreed.at_ms / 1_000:
@@ -893,6 +899,8 @@ class PushParticipant:
                     file, file_changes, already_committed, is_for_upgrade=True
                 )
         except ConfigError as error:
+            if is_superseded():
+                return True
             faults = truncate_errors(("this node refuses it", *error.faults))
             if faults != self._faults:
                 _log.error(

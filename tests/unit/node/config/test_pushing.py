@@ -744,6 +744,31 @@ async def test_a_file_that_a_member_has_missed_is_not_taken_for_an_edit(
         assert users_at(cluster) == [BEA] * 3
 
 
+async def test_a_missed_push_that_waits_for_its_reload_is_not_written_over_the_next_one(
+    mock_clock: MockClock, cluster: Cluster
+) -> None:
+    first = cluster.members[NAMES[0]]
+    away = await cut_off_with_two_users(cluster)
+    await first.push(WITH_USERS + b"# missed")
+    try_settings = away.try_pushed_settings
+    may_reload, has_reloaded = trio.Event(), trio.Event()
+    written = []
+
+    async def try_late(*args, **options) -> None:
+        away.try_pushed_settings = try_settings
+        await may_reload.wait()
+        await try_settings(*args, **options)
+        written.append(away.file.path.read_bytes())
+        has_reloaded.set()
+
+    away.try_pushed_settings = try_late
+    await reconnect(cluster, away)
+    await first.push(WITH_USERS + b"# next")
+    may_reload.set()
+    await has_reloaded.wait()
+    assert written == [WITH_USERS + b"# next"]
+
+
 @pytest.mark.parametrize("has_restarted", [False, True])
 async def test_a_returning_member_loads_pushed_files_that_are_already_on_its_disk(
     mock_clock: MockClock, cluster: Cluster, has_restarted: bool
