@@ -123,7 +123,7 @@ class Waiter:
         The condition is checked after each `wake`, and every `poll_s`. Time in which this process
         itself is stalled does not count towards `timeout_s`.
         """
-        with ExitStack() as stack:
+        with ExitStack[bool]() as stack:  # `bool` says that it may swallow the cancellation.
             # While any time-out of `own_time` runs, each other one costs a wake-up after its end.
             if timeout_s < math.inf:
                 stack.enter_context(own_time.move_on_after(timeout_s))
