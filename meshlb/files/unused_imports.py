@@ -11,10 +11,7 @@ from types import ModuleType
 from typing import Final
 
 UNUSED_IMPORTS: Final = {
-    "hypercorn": (
-        *("hypercorn.protocol.h2", "hypercorn.protocol.ws_stream", "hypercorn.trio.run"),
-        "logging.config",
-    ),
+    "hypercorn": ("hypercorn.protocol.h2", "hypercorn.trio.run", "logging.config"),
     "structlog": ("asyncio",),
 }
 """For each library, the modules that it imports in vain. Together they take 3 MB."""
