@@ -20,7 +20,7 @@ It is above the number of objects that their imports create, since imports leave
 GC_THRESHOLDS_OF_START = (10_000, 1_000_000)
 """The collector's thresholds while a node imports its modules: it searches only new objects.
 
-That frees the 2 MB of classes that decorators have replaced, which would otherwise stay for good.
+That frees the 2 MB of classes that decorators have replaced, which would otherwise never be freed.
 """
 
 
@@ -46,7 +46,7 @@ def main() -> None:
     else:
         gc.set_threshold(GC_THRESHOLD)
         atexit.register(gc.freeze)  # Python would search all modules for garbage as it exits.
-    from meshlb.cli.fips_mode import ignore_unusable_policy, why_unusable
+    from meshlb.fips_mode import ignore_unusable_policy, why_unusable
 
     ignore_unusable_policy()
     if reason := why_unusable():

@@ -14,7 +14,7 @@ import click
 lazy import structlog
 lazy import trio
 
-from meshlb.cli import fips_mode
+from meshlb import fips_mode
 from meshlb.cli.exit_codes import NodeRefusedError, echo, print_error
 from meshlb.errors import ConfigError, MeshlbError, first_of
 lazy from meshlb import native

@@ -14,7 +14,7 @@ UNUSED_IMPORTS: Final = {
     "hypercorn": ("hypercorn.protocol.h2", "hypercorn.trio.run", "logging.config"),
     "structlog": ("asyncio",),
 }
-"""For each library, the modules that it imports in vain. Together they take 3 MB."""
+"""For each library, the modules that it imports and a node does not use; about 3 MB in all."""
 
 
 class _Finder:

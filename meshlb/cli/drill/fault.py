@@ -18,6 +18,7 @@ import trio
 from meshlb.cli.drill.report import CommandResult
 from meshlb.cli.drill.timeline import TimelineRecorder
 from meshlb.cli.exit_codes import NodeRefusedError, echo
+from meshlb.fips_mode import original_environment
 from meshlb.testbed.child import POLL_S
 
 GRACE_S: Final = 2.0
@@ -85,7 +86,11 @@ class ShellCommand:
             self._output = tempfile.TemporaryFile()  # noqa: SIM115 - `close` closes it
             self._process = subprocess.Popen(
                 ["/bin/sh", "-c", WAITING_SHELL],
-                env={**os.environ, **(variables or {}), "MESHLB_DRILL_COMMAND": command},
+                env={
+                    **original_environment(),
+                    **(variables or {}),
+                    "MESHLB_DRILL_COMMAND": command,
+                },
                 stdin=subprocess.PIPE,
                 stdout=self._output,
                 stderr=subprocess.STDOUT,

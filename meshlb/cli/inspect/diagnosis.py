@@ -20,8 +20,7 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from meshlb import native
-from meshlb.cli import fips_mode
+from meshlb import fips_mode, native
 from meshlb.cli.inspect import health
 from meshlb.cli.setup.new_node import has_systemd_unit
 from meshlb.config import Settings, advice

@@ -104,7 +104,7 @@ LAG_CHECK_EVERY_S: Final = 0.1
 """How often there is a round while commands wait, so that this process notices when it lags."""
 
 LAG_S_MIN: Final = 0.02
-"""The delay of a round above which it counts as lag; less is an event loop's normal jitter."""
+"""The delay of a round above which it is reported as lag; less is an event loop's normal jitter."""
 
 RESUME_DELAY_S: Final = 0.25
 """How long the next round waits for signs of life from clients after this process was suspended.

@@ -19,6 +19,7 @@ from meshlb.config.certificates.dns_challenge import read_tsig_key, record_name,
 from meshlb.config.schema.acme_dns import AcmeDnsSettings
 from meshlb.errors import AuthorityError, NameServerError
 from meshlb.files.disk_threads import in_own_thread
+from meshlb.fips_mode import original_environment
 from meshlb.model import Address
 from meshlb.net.dns.service_records import find_name_servers
 from meshlb.net.dns.text_records import query_txt_records, update
@@ -149,7 +150,7 @@ async def _run_command(argv: Sequence[str]) -> None:
         cwd="/",
         env={
             name: value
-            for name, value in os.environ.items()
+            for name, value in original_environment().items()
             if not name.startswith(_HIDDEN_ENV_PREFIXES)
         },
         start_new_session=True,

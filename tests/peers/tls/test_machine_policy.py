@@ -183,3 +183,29 @@ def test_a_policy_of_fips_mode_is_ignored_with_a_warning(config: Path) -> None:
     assert done.returncode == 0, done.stderr
     assert "not FIPS compliant; it ignores all of openssl.cnf" in done.stderr
     assert "FIPS" not in python(config.parent, "", "-m", "meshlb", "check", config).stderr
+
+
+OPERATORS_COMMANDS = """
+from meshlb.fips_mode import ignore_unusable_policy
+
+ignore_unusable_policy()
+
+import sys, time, trio
+from meshlb.cli.drill.fault import ShellCommand
+from meshlb.node.acme.dns_records import _run_command
+
+note = f'echo "$OPENSSL_CONF" >> {sys.argv[1]}'
+trio.run(_run_command, ["/bin/sh", "-c", note])
+fault = ShellCommand("fault", note)
+fault.release()
+while fault.exit_status is None:
+    time.sleep(0.01)
+"""
+
+
+def test_the_operators_commands_follow_a_policy_that_meshlb_ignores(tmp_path: Path) -> None:
+    policy = "openssl_conf = a\n[a]\nalg_section = b\n[b]\ndefault_properties = fips=yes"
+    done = python(tmp_path, policy, "-c", OPERATORS_COMMANDS, tmp_path / "seen")
+    assert done.returncode == 0, done.stderr
+    files = (tmp_path / "seen").read_text().split()
+    assert [Path(file).read_text().strip() for file in files] == [policy] * 2

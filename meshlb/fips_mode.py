@@ -7,7 +7,10 @@ import os
 import sys
 
 IGNORED_VARIABLE = "MESHLB_OPENSSL_CONF_IGNORED"
-"""The environment variable that tells a process why `OPENSSL_CONF` names an empty file."""
+"""The environment variable that is set while `OPENSSL_CONF` names an empty file.
+
+It holds the original value of `OPENSSL_CONF`, and is empty if there was none.
+"""
 
 KERNEL_FLAG = "/proc/sys/crypto/fips_enabled"
 
@@ -25,8 +28,19 @@ def ignore_unusable_policy() -> None:
     try:
         import _hashlib  # noqa: F401 - Python cannot load this module if OpenSSL refuses HMAC
     except ImportError:
-        environment = {**os.environ, "OPENSSL_CONF": os.devnull, IGNORED_VARIABLE: "1"}
+        original = os.environ.get("OPENSSL_CONF", "")
+        environment = {**os.environ, "OPENSSL_CONF": os.devnull, IGNORED_VARIABLE: original}
         os.execve(sys.executable, [sys.executable, *sys.orig_argv[1:]], environment)
+
+
+def original_environment() -> dict[str, str]:
+    """Return the environment for the operator's own programs, which must follow `openssl.cnf`."""
+    environment = dict(os.environ)
+    if (original := environment.pop(IGNORED_VARIABLE, None)) is not None:
+        environment.pop("OPENSSL_CONF", None)
+        if original:
+            environment["OPENSSL_CONF"] = original
+    return environment
 
 
 def compliance_warnings() -> list[str]:
