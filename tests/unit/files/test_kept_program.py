@@ -84,6 +84,7 @@ OWN_WAYS = {
     "config/dns_command.py": "it only compares paths",
     "config/reference.py": "only commands use it",
     "files/kept_program.py": "it makes the copy",
+    "fips_mode.py": "it starts the program again before anything is imported",
     "net/crash_cleanup.py": "it runs a text",
     "net/tls/openssl.py": "it names a library that is loaded",
     "node/supervision/signals.py": "it runs a text",
