@@ -13,7 +13,7 @@ refuses all requests to which it applied, unless the user opts out.
 import functools
 import math
 import re
-from collections.abc import Callable, Container, Iterable, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator, Sequence
 from dataclasses import field
 from pathlib import Path
 from typing import Any, Final
@@ -314,6 +314,17 @@ class Draft:
     def fail_closed(self, line: SourceText, advice: str, get_affected: AffectedGetter) -> None:
         """Record `line` as a lost access rule, so that the affected requests will be refused."""
         self.lost.append(LostRule(line.place, line.text, advice, get_affected))
+
+    def users_of(self, pool_name: str) -> Iterator[Row | ListenerDraft]:
+        """Yield the routes that lead to a pool, and the listeners whose own options do."""
+        for listener in self.listeners:
+            if listener.main is None and pool_name in _pools_named_in(listener.options):
+                yield listener
+            yield from (
+                route
+                for route in listener.all_routes
+                if pool_name in _pools_named_in(route.options)
+            )
 
     def add_listener(
         self, place: SourceLine, name: str, bind: Address, title: str, **options: Any
@@ -850,16 +861,14 @@ def _is_valid_if_set(options: Options, key: str) -> bool:
 
 def pools_of(listener: ListenerDraft) -> set[str]:
     """Return the names of the pools that a listener uses, in routes, splits, `sni` and `auth`."""
-    tables = [listener.options, *(route.options for route in listener.routes)]
-    return {
-        options["pool"]
-        for options in (
-            *tables,
-            *listener.options.get("sni", ()),
-            *(table["auth"] for table in tables if "auth" in table),
-        )
-        if "pool" in options
-    }.union(*(table.get("split", ()) for table in tables))
+    route_pools = (_pools_named_in(route.options) for route in listener.routes)
+    return _pools_named_in(listener.options).union(*route_pools)
+
+
+def _pools_named_in(options: Options) -> set[str]:
+    """Return the names of the pools in the own options of a listener or a route."""
+    tables = (options, options.get("auth", {}), *options.get("sni", ()))
+    return {table["pool"] for table in tables if "pool" in table}.union(options.get("split", ()))
 
 
 @functools.cache
