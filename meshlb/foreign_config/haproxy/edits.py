@@ -364,7 +364,7 @@ def _may_match_mid_path(line: Line, options: Options, *conditions: Condition) ->
     is_exact = "rewrite" in options and "regsub(" not in line.text
     if is_exact or pattern.startswith("^") or not line.words[0].startswith("http-"):
         return False
-    starts = tuple(prefix.path.rstrip("/") for prefix in prefixes_of(pattern))
+    starts = tuple(prefix.text.rstrip("/") for prefix in prefixes_of(pattern))
     return not all(
         any(
             test.option == "path" and test.is_positive and test.value.startswith(starts)

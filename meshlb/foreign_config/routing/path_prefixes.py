@@ -1,149 +1,117 @@
-"""Recognises rewrites that only remove a prefix from the path, as most do.
+r"""Recognises rewrites that only remove a prefix from the path, as most do.
 
-A rewrite of `^/api/(.*)` to `/$1` becomes `strip_prefix = "/api"`. For others, see `expressions`.
+A rewrite of `^/api/(.*)` to `/$1` becomes `strip_prefix = "/api"`. A pattern is recognised only if
+it is in this grammar, in which everything has one meaning:
+
+    pattern = ["^"] literal ["(" ["?:"] literal {"|" literal} ")" literal] ending ["$"]
+    literal = {letter | digit | one of "/_~@:,;=&!-" | "\." | "\/" | "\_" | "\-"}
+
+The endings are listed in `_ENDINGS`. Any other pattern stays a regular expression (`expressions`).
 """
 
 import re
+from itertools import permutations
 from typing import Final
 
 from meshlb.foreign_config.routing.criteria import Condition, Criterion, one_of
 from meshlb.records import dataclass
 
 ALTERNATIVES_MAX: Final = 50
-"""The most alternatives in one pattern. A pattern with more becomes a note, and is left out."""
+"""The most alternatives that become prefixes. A pattern with more stays a regular expression."""
 
-_LITERAL_TEXT: Final = r"(?:[A-Za-z0-9_~@:,;=&!%/-]|\\[./_-]|\.(?![*+?]))*"
-"""Literal text in a regular expression. A `.` without a quantifier is taken for a dot."""
-_PREFIX_REGEX: Final = re.compile(
-    rf"\^?(?P<head>{_LITERAL_TEXT})"
-    rf"(?:\((?P<plain>\?:)?(?P<either>[\w./\\-]+(?:\|[\w./\\-]+)+)\)(?P<middle>{_LITERAL_TEXT}))?"
-    r"(?P<tail>[^A-Za-z0-9].*)?",
-    re.ASCII | re.DOTALL,
+_ENDINGS: Final = {
+    "(.*)": ("*", 1, True),
+    "(/.*)": ("/*", 1, True),
+    "(/.*)?$": ("", 1, True),
+    "/?(.*)": ("*", 1, False),
+    "(/?)(.*)": ("*", 2, False),
+    "(/)?(.*)": ("*", 2, False),
+    "(/)(.*)": ("/*", 2, False),
+    "(/|$)(.*)": ("", 2, False),
+    "($|/)(.*)": ("", 2, False),
+    "(?:/|$)(.*)": ("", 1, False),
+}
+"""For each ending: what it adds to the `path` of a route (`/api` matches only whole segments, and
+`/api*` any path that begins so), the number of its last group, and whether that group captures all
+that follows the literal text.
+"""
+
+_LITERAL: Final = r"(?:[\w/~@:,;=&!-]|\\[./_-])*?"
+_PATTERN: Final = re.compile(
+    rf"\^?(?P<head>{_LITERAL})"
+    rf"(?:\((?P<plain>\?:)?(?P<either>{_LITERAL}(?:\|{_LITERAL})+)\)(?P<middle>{_LITERAL}))?"
+    rf"(?P<ending>{'|'.join(map(re.escape, _ENDINGS))})\$?",
+    re.ASCII,
 )
-"""Splits a regular expression such as `^/(api|app)/v1(.*)` into literal text (`head`), a group of
-alternatives (`either`; `plain` if it does not capture), more literal text (`middle`), and the
-ending (`tail`).
-"""
-
-_WHOLE_SEGMENT_ENDINGS: Final = {
-    "(/|$)": 0,
-    "(?:/|$)": 0,
-    "($|/)": 0,
-    "(/.*)": 1,
-    "(/|$)(.*)": 2,
-    "($|/)(.*)": 2,
-    "(?:/|$)(.*)": 1,
-    "(/)(.*)": 2,
-    "(/.*)?$": 1,
-    "(?:/.*)?$": 0,
-}
-"""The endings that mean "this path and everything below it", as in `/api(/|$)(.*)`. Each has the
-number of its group that captures the rest of the path, or 0 if there is no such group.
-"""
-
-_MID_SEGMENT_ENDINGS: Final = {
-    "": 0,
-    ".*": 0,
-    ".+": 0,
-    "(.*)": 1,
-    "(.+)": 1,
-    "(/.*)?": 1,
-    "(/)?(.*)": 2,
-    "(/?)(.*)": 2,
-}
-"""Like `_WHOLE_SEGMENT_ENDINGS`, for endings that let the prefix stop mid-segment, as in
-`/api(.*)`.
-"""
-
-_OPTIONAL_CHARACTER_ENDINGS: Final = {"*": 0, "?": 0, "?.*": 0, "?(.*)": 1}
-"""Like `_WHOLE_SEGMENT_ENDINGS`, for endings that make the last character optional, as in
-`/api/?(.*)`.
-"""
+_is_normalised: Final = re.compile(r"(?:/(?!\.\.?(?:/|$))[^/]+)*/?").fullmatch
+"""Matches a path without `//` and dot segments, which routes never see."""
 
 
 @dataclass(frozen=True, slots=True)
 class Prefix:
-    """A path prefix, or an exact path, that was found in a regular expression.
+    """One literal beginning of the paths that a pattern matches.
 
     Attributes:
-        rest_group: the number of the group that captures the rest of the path; 0 if there is none.
-        may_end_mid_segment: whether the prefix `/api` also matches `/apix`.
+        text: the literal text.
+        route_path: the `path` of a route that matches the same paths.
+        rest_group: the number of the group that captures the rest of the path.
+        captures_all: whether that group has all that follows `text`; otherwise it may lack a slash.
     """
 
-    path: str
-    is_exact: bool = False
-    rest_group: int = 0
-    may_end_mid_segment: bool = False
+    text: str
+    route_path: str
+    rest_group: int
+    captures_all: bool
 
 
 def prefixes_of(pattern: str) -> list[Prefix]:
-    """Return the paths that a regular expression matches; empty if prefixes cannot express it."""
-    match = _PREFIX_REGEX.fullmatch(pattern)
+    """Return the prefixes that a pattern matches; empty if it is not in the grammar."""
+    match = _PATTERN.fullmatch(pattern)
     if match is None:
         return []
-    tail = match["tail"] or ""
-    if tail not in _WHOLE_SEGMENT_ENDINGS and tail.endswith(("*$", "*)$", "+$", "+)$")):
-        tail = tail[:-1]  # A `$` makes no difference after `.*`.
-    alternatives = match["either"].split("|") if match["either"] else [""]
-    paths = [
-        _unescape(match["head"] + alternative + (match["middle"] or ""))
-        for alternative in alternatives
-    ]
-    if len(paths) > ALTERNATIVES_MAX or not all(path.startswith("/") for path in paths if path):
-        return []
-
-    if tail in ("$", "?$"):
-        # With `?$`, as in `/api/?$`, each path also matches without its last character.
-        exact_paths = (
-            paths if tail == "$" else [variant for path in paths for variant in (path[:-1], path)]
-        )
-        return [Prefix(path or "/", is_exact=True) for path in dict.fromkeys(exact_paths)]
-
-    endings = next(
-        (
-            table
-            for table in (_WHOLE_SEGMENT_ENDINGS, _MID_SEGMENT_ENDINGS, _OPTIONAL_CHARACTER_ENDINGS)
-            if tail in table
-        ),
-        None,
-    )
-    if endings is None:
-        return []
-    if endings is _OPTIONAL_CHARACTER_ENDINGS:
-        paths = [path[:-1] for path in paths]
-    rest_group = endings[tail]
-    if rest_group and match["either"] and not match["plain"]:
+    suffix, rest_group, captures_all = _ENDINGS[match["ending"]]
+    if match["either"] and not match["plain"]:
         rest_group += 1  # The alternatives are a capturing group, which comes first.
-    allows_mid_segment = endings is not _WHOLE_SEGMENT_ENDINGS
-    return [
-        Prefix(
-            path or "/",
-            rest_group=rest_group,
-            may_end_mid_segment=allows_mid_segment and not f"/{path}".endswith("/"),
+    texts = [
+        f"{match['head']}{alternative}{match['middle'] or ''}".replace("\\", "")
+        for alternative in (match["either"] or "").split("|")
+    ]
+    is_exact = (
+        len(texts) <= ALTERNATIVES_MAX
+        and all(_is_normalised(text if suffix == "*" else f"{text}/") for text in texts)
+        # Where two alternatives match, the result would depend on their order.
+        and not any(
+            (one + suffix.rstrip("*")).startswith(other + ("" if suffix == "*" else "/"))
+            for one, other in permutations(texts, 2)
         )
-        for path in paths
+    )
+    if not is_exact:
+        return []
+    return [
+        Prefix(text, (text or "/") + (suffix if text else "*"), rest_group, captures_all)
+        for text in texts
     ]
 
 
 def prefixes_to_strip(pattern: str, target: str) -> list[tuple[Condition, str]]:
-    """Return (condition, prefix to strip) pairs for a rewrite of `pattern` to `target`.
+    r"""Return (condition, prefix to strip) pairs for a rewrite of `pattern` to `target`.
 
-    The list is empty if the rewrite does more than strip a prefix.
+    `target` is a template such as `/$2`, or HAProxy's `/\2`. The list is empty if the rewrite does
+    more than strip a prefix. The new path always begins with exactly one slash.
     """
-    pairs = [
-        (_condition_of(prefix), prefix_to_strip_for_template(prefix, target))
-        for prefix in prefixes_of(pattern)
-    ]
-    strippable = [(condition, strip) for condition, strip in pairs if strip is not None]
-    return strippable if len(strippable) == len(pairs) else []
-
-
-def _condition_of(prefix: Prefix) -> Condition:
-    """Return the condition that a request's path matches `prefix`."""
-    # A route's `/api` matches only whole segments, and `/api*` any path that begins so.
-    needs_star = prefix.may_end_mid_segment or (prefix.path.endswith("/") and not prefix.is_exact)
-    path = f"{prefix.path}*" if needs_star else prefix.path
-    return one_of([Criterion("path", path, is_exact=prefix.is_exact)])
+    template = re.fullmatch(r"(/[^$\\]*|)[$\\](\d)", target, re.ASCII)
+    pairs = []
+    for prefix in prefixes_of(pattern):
+        if template is None or int(template[2]) != prefix.rest_group:
+            return []
+        if template[1] in ("", "/"):
+            strip = prefix.text.rstrip("/")
+        elif prefix.captures_all and prefix.text.endswith(template[1]):
+            strip = prefix.text.removesuffix(template[1])
+        else:
+            return []
+        pairs.append((one_of([Criterion("path", prefix.route_path)]), strip))
+    return pairs
 
 
 def prefix_to_strip(path: str, new_path: str) -> str | None:
@@ -156,21 +124,3 @@ def prefix_to_strip(path: str, new_path: str) -> str | None:
     path = path.rstrip("/")
     new_path = new_path.rstrip("/")
     return path.removesuffix(new_path) if path.endswith(new_path) else None
-
-
-def prefix_to_strip_for_template(prefix: Prefix, target: str) -> str | None:
-    """Return the prefix to strip for a rewrite of `prefix` to a template such as `/$2`.
-
-    HAProxy writes a backslash in place of the `$`. Returns None if stripping is not enough, for
-    example because the template does not end with the group that has the rest of the path.
-    """
-    match = re.fullmatch(r"([^$\\]*)[$\\](\d)", target, re.ASCII)
-    if match is None or int(match[2]) != prefix.rest_group or not prefix.rest_group:
-        return None
-    if prefix.may_end_mid_segment and match[1].endswith("/") and match[1] != "/":
-        return None  # Replacing `/a` with `/a/` turns `/ab` into `/a/b`.
-    return prefix_to_strip(prefix.path, match[1])
-
-
-def _unescape(pattern: str) -> str:
-    return re.sub(r"\\(.)", r"\1", pattern)
