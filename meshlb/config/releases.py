@@ -19,6 +19,7 @@ from meshlb.config.values.kinds import parse_duration
 _ADDED_AFTER_0_10_0: Final = (
     "cluster.preempt",
     "listener.*.client_header",
+    "listener.*.drop_underscore_headers",
     "listener.*.login_host",
     "listener.*.proxy_protocol_from",
     "listener.*.trusted_headers",

@@ -181,6 +181,7 @@ LISTENER_ROWS = {
         listener='max_head = "8KiB"\nmax_connections = 500\nabort_on_close = false\n'
         'timeouts = { head = "5s", idle = "5m", tunnel_idle = "1d" }'
     ),
+    "drop-underscore-headers": Row(listener="drop_underscore_headers = true"),
     "error-pages-unused": Row(listener='error_pages = { "5xx" = "error.html" }'),
     "listener-headers": Row(
         listener='headers.set_response = { Strict-Transport-Security = "max-age=31536000" }',

@@ -348,6 +348,15 @@ class ListenerSettings(DeclaredTable):
     removed](security.md#headers-that-clients-cannot-send). The proxies must drop a client's copy.
     """
 
+    drop_underscore_headers: Annotated[bool, FLAG] = option_for(
+        HTTP, default=False, not_forward="it passes headers on unchanged"
+    )
+    """Drop request headers whose name has an underscore, or any other character than letters,
+    digits and hyphens, as nginx does. CGI, WSGI and PHP read `X_User` as `X-User`, so set this if
+    your application trusts a header that a proxy in front sets. Routes and sticky rules do not see
+    the dropped headers either. A request that has one is served in Python, and one with such a
+    trailer gets 400."""
+
     abort_on_close: Annotated[bool, FLAG] = option_for(HTTP + FORWARD, default=True)
     """Abort a request, and tell the backend at once, when the client closes its side of the
     connection. Usually that means that the user has closed the page. Set `false` for clients that

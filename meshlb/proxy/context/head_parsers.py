@@ -71,6 +71,7 @@ class HeadParsers:
             # The pools of Kubernetes sites have further cookies, which depend on the host.
             drop_cookies_for_host=pools.cookie_names_at if pools.has_sites else None,
             default_host=str(address).encode(),
+            keeps_only_plain_names=settings.drop_underscore_headers,
         )
         self.parser = make_parser()
         self.http2_parser = make_parser(minor=2)  # This minor version stands for HTTP/2.

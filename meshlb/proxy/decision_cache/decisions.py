@@ -301,6 +301,7 @@ class Decisions:
             with Kubernetes sites, it maps each Host field to these names.
         has_address_rules: the listener has `from` or `not_from`.
         has_trusted_proxies: the listener has `trusted_proxies`, or expects some.
+        keeps_only_plain_names: the listener has `drop_underscore_headers`.
     """
 
     sessions: RandomEvictionCache[KnownSession]
@@ -315,6 +316,7 @@ class Decisions:
     has_address_rules: bool
     has_trusted_proxies: bool
     head_bytes_max: int
+    keeps_only_plain_names: bool
 
     __slots__ = (
         "_ordered_counters",
@@ -327,6 +329,7 @@ class Decisions:
         "has_trusted_proxies",
         "head_bytes_max",
         "hosts",
+        "keeps_only_plain_names",
         "not_found_route",
         "restricts_access",
         "sessions",
@@ -339,12 +342,14 @@ class Decisions:
         *,
         has_proxies: bool,
         head_bytes_max: int,
+        keeps_only_plain_names: bool,
         change_counters: memoryview,
     ) -> None:
         """Start without any decision."""
         self.use_routes(pools)
         self.has_trusted_proxies = has_proxies
         self.head_bytes_max = head_bytes_max
+        self.keeps_only_plain_names = keeps_only_plain_names
         self.change_counters = change_counters
         # Reads through this view stay in order, even on a processor that reorders them.
         self._ordered_counters = ordered(change_counters)

@@ -101,6 +101,7 @@ class DecisionCache:
             self._pools,
             has_proxies=bool(self._settings.trusted_proxies or self._settings.client_header),
             head_bytes_max=self._settings.max_head_bytes,
+            keeps_only_plain_names=self._settings.drop_underscore_headers,
             change_counters=self._table.change_counters,
         )
 

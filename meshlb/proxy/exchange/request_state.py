@@ -28,7 +28,7 @@ from meshlb.core.affinity.dispatch import (
     Dispatch,
 )
 from meshlb.core.affinity.split import Split
-from meshlb.core.protocols.http.fields import hyphenated
+from meshlb.core.protocols.http.fields import hyphenated, is_plain_name
 from meshlb.core.protocols.http.forwarded import ClientFacts, as_ip
 from meshlb.core.protocols.http.framing import may_be_request_trailer
 from meshlb.core.protocols.http.overrides import with_original_targets
@@ -433,6 +433,8 @@ class RequestState:
 
         Some servers merge trailers into the header fields, and so into those that the route sets.
         """
+        if self.context.settings.drop_underscore_headers and not is_plain_name(name):
+            return False
         is_from_login = hyphenated(name) in self.known_variables.service_fields
         is_withheld = is_from_login or self.route.filters.withholds(name)
         return may_be_request_trailer(name) and not is_withheld

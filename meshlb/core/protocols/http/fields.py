@@ -219,6 +219,19 @@ def hyphenated(name: bytes) -> bytes:
     return name.lower().translate(_punctuation_to_hyphen)
 
 
+is_plain_name = re.compile(rb"[-0-9A-Za-z]++").fullmatch
+"""Matches a field name that `hyphenated` cannot confuse with another one."""
+
+_line_with_punctuation = re.compile(
+    rb"\n[-0-9A-Za-z]*+" + TOKEN_CHAR + rb"++:" + VALUE_CHAR + rb"*+\r(?=\n)"
+)
+
+
+def with_plain_names(block: bytes) -> bytes:
+    """Return `block` without the fields that fail `is_plain_name`. Malformed lines stay."""
+    return _line_with_punctuation.sub(b"", block)
+
+
 def without_fields(
     lines: bytes, names: Iterable[bytes], *, include_lookalikes: bool = False
 ) -> bytes:

@@ -42,6 +42,7 @@ from meshlb.core.protocols.http.fields import (
     hyphenated,
     is_field_value,
     list_items,
+    with_plain_names,
     without_fields,
 )
 from meshlb.core.protocols.http.framing import (
@@ -678,6 +679,7 @@ class RequestParser:
         drop_cookies_for_host: Callable[[bytes], Collection[bytes]] | None = None,
         default_host: bytes = b"",
         minor: int = 1,
+        keeps_only_plain_names: bool = False,
     ) -> None:
         """Create a parser.
 
@@ -688,6 +690,7 @@ class RequestParser:
                 `drop_cookies` is not used.
             default_host: the Host to send upstream for an HTTP/1.0 client that sent none.
             minor: the `RequestHead.minor` of HTTP/1.1 heads; 2 if they represent HTTP/2 requests.
+            keeps_only_plain_names: whether to ignore fields such as `X_User`.
         """
         self.head_bytes_max = head_bytes_max
         self._reader = FieldReader(
@@ -701,6 +704,7 @@ class RequestParser:
         self._drop_cookies_for_host = drop_cookies_for_host
         self._default_host = default_host
         self._minor = minor
+        self._keeps_only_plain_names = keeps_only_plain_names
         self._fields_cache: Memo[RequestFields] = Memo()
         self._cookies_cache: Memo[RequestCookies] = Memo()
         self._heads_cache: Memo[RequestHead] = Memo()
@@ -831,14 +835,15 @@ class RequestParser:
     def _fields_of(self, block: bytes) -> RequestFields:
         fields = self._fields_cache.get(block)
         if fields is None:
-            interpreted_lines, lines = self._reader.split(block)
+            kept = with_plain_names(block) if self._keeps_only_plain_names else block
+            interpreted_lines, lines = self._reader.split(kept)
             values_by_name = by_name(interpreted_lines)
             controls = read_controls(values_by_name)
             if controls.hop_by_hop_names:
                 lines = without_fields(lines, controls.hop_by_hop_names)
             lines += controls.lines
             fields = RequestFields(
-                block, lines, controls, values_by_name.get(b"cookie", []), looked_up={}
+                kept, lines, controls, values_by_name.get(b"cookie", []), looked_up={}
             )
             if not controls.upgrade:  # most upgrades have a random key, so their blocks differ
                 self._fields_cache.keep(block, fields)

@@ -444,6 +444,18 @@ write_cookies_of_host(PyObject *decisions, Request *request, Writer *out)
     return result;
 }
 
+/* Returns whether a field name in the valid `head` has other punctuation than hyphens. */
+static int
+has_name_with_punctuation(Span head)
+{
+    Span lines = after_first(head, '\n');
+    for (Field field; next_field(&lines, &field);)
+        for (size_t i = 0; i < field.name.size; i++)
+            if (is_in_class(field.name.at[i], TOKEN_PUNCTUATION) && field.name.at[i] != '-')
+                return 1;
+    return 0;
+}
+
 int
 parse_outgoing_request(FastPath *self, const Client *client, Span message,
                        OutgoingRequest *outgoing)
@@ -458,6 +470,9 @@ parse_outgoing_request(FastPath *self, const Client *client, Span message,
         return 0;
     outgoing->head = (Span){message.at, message.size - request->body.size};
     outgoing->unsent = written(&out);
+    if (AS(Decisions, decisions)->keeps_only_plain_names &&
+        has_name_with_punctuation(outgoing->head))
+        return 0;
     return outgoing->head.size <= (size_t)AS(Decisions, decisions)->head_bytes_max;
 }
 

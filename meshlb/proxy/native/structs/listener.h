@@ -21,6 +21,7 @@
     F(object, cookie_names) /* The names of this proxy's cookies, for all hosts or by host. */ \
     F(bool, has_address_rules) /* The listener refuses clients by their address. */ \
     F(bool, has_trusted_proxies) /* Some clients are trusted proxies. */ \
+    F(bool, keeps_only_plain_names) /* Python drops fields such as `X_User`. */ \
     F(int, head_bytes_max)
 STRUCT(Decisions);
 

@@ -282,3 +282,40 @@ async def test_the_login_of_an_ingress_refuses_two_hosts_until_login_host_is_set
         assert "`login_host`" in str(logs)
         await set_on_listener(login_host="host")
         assert await judged(b"www.test") == b"a.test"
+
+
+DROPPING = "drop_underscore_headers = true\n"
+PUNCTUATED = (b"X_User", b"_user", b"X.User", b"X-User_", b"X-Forwarded-Tier_1", b"Content_Length")
+
+
+@pytest.mark.parametrize("trust", ["", TRUSTING])
+@pytest.mark.parametrize("name", PUNCTUATED)
+async def test_a_listener_can_drop_every_header_with_an_underscore(tmp_path, trust, name):
+    async with with_routes(tmp_path, DROPPING + trust) as rig:
+        for request in await heard(rig, get(b"/a_b", b"X-User: a_b", *forged(name, name))):
+            assert b"forged" not in request.raw
+            assert request["x-user"] == b"a_b"
+
+
+async def test_a_reload_drops_underscores_from_http2_and_refuses_them_in_trailers(tmp_path):
+    async with with_routes(tmp_path, DROPPING.replace("true", "false")) as rig:
+        for request in await heard(rig, get(b"/", b"X_User: ann")):
+            assert request["x_user"] == b"ann"
+        await rig.reload(("headers = false", "headers = true"))
+        client = await Http2Client.at(rig)
+        for _ in range(3):
+            stream = await client.ask("GET", "/", ("x_user", "forged"))
+            backend = await rig.accept()
+            assert b"forged" not in (await backend.message()).raw
+            await backend.say(ok(b"", b"Connection: close"))
+            await client.answer(stream)
+        chunked = head(b"POST / HTTP/1.1", b"Host: a", b"Transfer-Encoding: chunked")
+        client = await rig.exchange(chunked + b"0\r\nX_User: forged\r\n\r\n")
+        assert b"forged" not in await (await rig.accept()).remains()
+        assert (await client.message()).status == 400
+
+
+async def test_a_dropped_header_chooses_no_route(tmp_path):
+    route = '[[listener.routes]]\nheader = { X_Closed = "1" }\nrefuse = 403\n'
+    async with with_routes(tmp_path, DROPPING + route) as rig:
+        assert len(await heard(rig, get(b"/", b"X_Closed: 1"))) == 3

@@ -80,6 +80,7 @@ _LISTENER: Final[Mapping[str, Entry]] = {
         **dict.fromkeys(("sample", "follow", "by_default"), (Do.TRACE,)),
     },
     "timeouts": dict.fromkeys(("head_s", "idle_s", "tunnel_idle_s"), Without.TIMER),
+    "drop_underscore_headers": Without.READING,
     "abort_on_close": Without.TIMER,
     "login_host": (Do.LEAVE, Do.ASK),
     "trusted_headers": (Do.ASK_IF_FIELD, Do.REMOVE, Do.LEAVE_IF_FIELD),
