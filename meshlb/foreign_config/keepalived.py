@@ -22,7 +22,8 @@ from meshlb.foreign_config.draft import (
     is_valid_option,
     parse_number,
 )
-from meshlb.foreign_config.nginx.syntax import Directive, Scope
+from meshlb.foreign_config.nginx.parser import Directive
+from meshlb.foreign_config.nginx.syntax import Scope
 from meshlb.foreign_config.notes import NO_COUNTERPART, advice_table, unset_variables_advice
 from meshlb.foreign_config.routing.limits import limit_connections
 from meshlb.foreign_config.source import SourceLine, UnreadableError, read_text

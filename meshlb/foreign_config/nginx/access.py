@@ -25,8 +25,9 @@ from meshlb.foreign_config.nginx.conditions import (
     unknown_condition,
 )
 from meshlb.foreign_config.nginx.directives import as_lost_rule
+from meshlb.foreign_config.nginx.parser import Directive
 from meshlb.foreign_config.nginx.redirects import is_error_return
-from meshlb.foreign_config.nginx.syntax import Directive, Scope
+from meshlb.foreign_config.nginx.syntax import Scope
 from meshlb.foreign_config.notes import Notes
 from meshlb.foreign_config.routing.criteria import (
     ALWAYS,

@@ -5,7 +5,8 @@ from typing import Final
 
 from meshlb.foreign_config.body_patterns import with_pcre_end_anchors
 from meshlb.foreign_config.draft import Options, PoolDraft, is_valid_option, parse_number
-from meshlb.foreign_config.nginx.syntax import Directive, Scope
+from meshlb.foreign_config.nginx.parser import Directive
+from meshlb.foreign_config.nginx.syntax import Scope
 from meshlb.foreign_config.notes import Notes
 
 _LEFT_OUT_ADVICE: Final = "probes do without this: see `health` of the pool"

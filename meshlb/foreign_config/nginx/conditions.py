@@ -27,7 +27,7 @@ from typing import Final, NamedTuple
 from urllib.parse import quote
 
 from meshlb.core.expressions import ExpressionError
-from meshlb.foreign_config.nginx.syntax import Directive
+from meshlb.foreign_config.nginx.parser import Directive
 from meshlb.foreign_config.routing.client_certificates import (
     FIELD_BY_NGINX_VARIABLE,
     certificate_field_equals,

@@ -15,7 +15,8 @@ from typing import Final, NamedTuple
 
 from meshlb.foreign_config import defaults
 from meshlb.foreign_config.draft import HOW_TO_REFUSE_ADVICE
-from meshlb.foreign_config.nginx.syntax import MISSING_FILE_ADVICE, Directive, Scope
+from meshlb.foreign_config.nginx.parser import Directive
+from meshlb.foreign_config.nginx.syntax import MISSING_FILE_ADVICE, Scope
 from meshlb.foreign_config.no_effect import has_no_effect
 from meshlb.foreign_config.notes import (
     CIPHERS_ADVICE,

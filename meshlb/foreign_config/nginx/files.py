@@ -12,8 +12,9 @@ from typing import Final
 from meshlb.core.protocols.http.file_response import MEDIA_TYPES
 from meshlb.foreign_config.draft import Options, is_valid_error_page
 from meshlb.foreign_config.nginx.locations import location_regex, locations_of
+from meshlb.foreign_config.nginx.parser import Directive
 from meshlb.foreign_config.nginx.pools import seconds_of
-from meshlb.foreign_config.nginx.syntax import Directive, Scope
+from meshlb.foreign_config.nginx.syntax import Scope
 from meshlb.foreign_config.routing.header_fields import NGINX_SUCCESS_STATUSES, edit_on_status
 
 NON_HTTP_HANDLERS: Final = (

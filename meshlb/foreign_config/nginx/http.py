@@ -44,6 +44,7 @@ from meshlb.foreign_config.nginx.conditions import host_criterion, host_patterns
 from meshlb.foreign_config.nginx.directives import LostAccessRule, advice_for, as_lost_rule
 from meshlb.foreign_config.nginx.locations import all_locations_in
 from meshlb.foreign_config.nginx.logs import read_log, read_tracing
+from meshlb.foreign_config.nginx.parser import Directive
 from meshlb.foreign_config.nginx.pools import (
     HttpBlock,
     client_verification_options,
@@ -54,7 +55,7 @@ from meshlb.foreign_config.nginx.redirects import is_error_return
 from meshlb.foreign_config.nginx.routes import read_routes
 from meshlb.foreign_config.nginx.server_draft import RouteDraft, ServerDraft
 from meshlb.foreign_config.nginx.shared_limits import PoolTimeouts, shared_limit
-from meshlb.foreign_config.nginx.syntax import MISSING_FILE_ADVICE, Directive, Files, Scope
+from meshlb.foreign_config.nginx.syntax import MISSING_FILE_ADVICE, Files, Scope
 from meshlb.foreign_config.notes import NO_HTTP3_ADVICE, ROUTE_LOST, unset_variables_advice
 from meshlb.foreign_config.routing.criteria import (
     ALWAYS,

@@ -31,9 +31,10 @@ from meshlb.foreign_config.nginx.locations import (
     location_regex,
     paths_matching,
 )
+from meshlb.foreign_config.nginx.parser import Directive
 from meshlb.foreign_config.nginx.redirects import is_redirecting_rewrite
 from meshlb.foreign_config.nginx.server_draft import UNCONDITIONAL, ServerDraft
-from meshlb.foreign_config.nginx.syntax import Directive, Scope
+from meshlb.foreign_config.nginx.syntax import Scope
 from meshlb.foreign_config.routing.criteria import (
     NEVER,
     Condition,

@@ -15,7 +15,7 @@ from functools import cached_property
 from typing import Final
 
 from meshlb.foreign_config.nginx.conditions import CLIENT_ADDRESS_VARIABLES
-from meshlb.foreign_config.nginx.syntax import Directive
+from meshlb.foreign_config.nginx.parser import Directive
 from meshlb.foreign_config.session_keys import (
     HOST,
     PATH,

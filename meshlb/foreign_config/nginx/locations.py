@@ -11,7 +11,8 @@ from dataclasses import field
 from typing import Final
 
 from meshlb.foreign_config.nginx.conditions import certain_cases, escape_path, unknown_condition
-from meshlb.foreign_config.nginx.syntax import Directive, Scope
+from meshlb.foreign_config.nginx.parser import Directive
+from meshlb.foreign_config.nginx.syntax import Scope
 from meshlb.foreign_config.routing.criteria import ALWAYS, Condition, Criterion, all_of, one_of
 from meshlb.foreign_config.routing.expressions import (
     PathExpression,

@@ -34,8 +34,9 @@ from meshlb.foreign_config.nginx.access import (
 )
 from meshlb.foreign_config.nginx.conditions import IfCondition, Variables
 from meshlb.foreign_config.nginx.directives import as_lost_rule
+from meshlb.foreign_config.nginx.parser import Directive
 from meshlb.foreign_config.nginx.pools import HttpBlock
-from meshlb.foreign_config.nginx.syntax import Directive, Scope
+from meshlb.foreign_config.nginx.syntax import Scope
 from meshlb.foreign_config.notes import CLOSED, Notes
 from meshlb.foreign_config.routing.criteria import ALWAYS, NEVER, Condition, all_of, negated
 from meshlb.foreign_config.routing.header_fields import apply_nginx_directive, merge

@@ -14,7 +14,8 @@ from typing import Final
 from meshlb.foreign_config.defaults import LOG_FORMAT_ADVICE
 from meshlb.foreign_config.draft import ListenerDraft, Options, is_valid_option
 from meshlb.foreign_config.nginx.locations import all_locations_in
-from meshlb.foreign_config.nginx.syntax import Directive, Scope
+from meshlb.foreign_config.nginx.parser import Directive
+from meshlb.foreign_config.nginx.syntax import Scope
 from meshlb.foreign_config.notes import HARMLESS, Notes
 from meshlb.text.host_port import with_scheme
 

@@ -35,7 +35,8 @@ from meshlb.foreign_config.nginx.checks import HealthChecks
 from meshlb.foreign_config.nginx.conditions import module_variables_in
 from meshlb.foreign_config.nginx.directives import LostAccessRule, advice_for
 from meshlb.foreign_config.nginx.key_variables import RequestVariables, UpstreamKeys
-from meshlb.foreign_config.nginx.syntax import Directive, Scope
+from meshlb.foreign_config.nginx.parser import Directive
+from meshlb.foreign_config.nginx.syntax import Scope
 from meshlb.foreign_config.no_effect import has_no_effect
 from meshlb.foreign_config.notes import (
     NO_COUNTERPART,

@@ -17,11 +17,12 @@ from meshlb.foreign_config.nginx.internal_redirects import (
 )
 from meshlb.foreign_config.nginx.locations import location_regex, paths_matching
 from meshlb.foreign_config.nginx.logins import AccessBranches
+from meshlb.foreign_config.nginx.parser import Directive
 from meshlb.foreign_config.nginx.redirects import is_redirecting_rewrite
 from meshlb.foreign_config.nginx.rewrite_script import APPROXIMATE_ADVICE, PATH_UNCHANGED_ADVICE
 from meshlb.foreign_config.nginx.route_options import proxy_options
 from meshlb.foreign_config.nginx.server_draft import ServerDraft
-from meshlb.foreign_config.nginx.syntax import Directive, Scope
+from meshlb.foreign_config.nginx.syntax import Scope
 from meshlb.foreign_config.routing.criteria import (
     ALWAYS,
     Case,

@@ -5,7 +5,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from meshlb.foreign_config.draft import Options, fixed_answer, is_valid_option, refusal_option
-from meshlb.foreign_config.nginx.syntax import Directive
+from meshlb.foreign_config.nginx.parser import Directive
 from meshlb.foreign_config.routing.criteria import ALWAYS, Condition
 from meshlb.foreign_config.routing.expressions import PathExpression, path_expression
 

@@ -41,6 +41,7 @@ from meshlb.foreign_config.nginx.conditions import (
 from meshlb.foreign_config.nginx.directives import LostAccessRule, as_lost_rule
 from meshlb.foreign_config.nginx.internal_redirects import refuse_if_target_restricted
 from meshlb.foreign_config.nginx.locations import location_regex, paths_matching
+from meshlb.foreign_config.nginx.parser import Directive
 from meshlb.foreign_config.nginx.redirects import (
     is_error_return,
     is_redirecting_rewrite,
@@ -50,7 +51,7 @@ from meshlb.foreign_config.nginx.redirects import (
 )
 from meshlb.foreign_config.nginx.route_options import ADD_HEADER_DIRECTIVES, set_response_headers
 from meshlb.foreign_config.nginx.server_draft import UNCONDITIONAL, ServerDraft
-from meshlb.foreign_config.nginx.syntax import MISSING_FILE_ADVICE, Directive, Scope
+from meshlb.foreign_config.nginx.syntax import MISSING_FILE_ADVICE, Scope
 from meshlb.foreign_config.notes import NO_COUNTERPART
 from meshlb.foreign_config.routing.criteria import (
     ALWAYS,

@@ -18,9 +18,10 @@ from meshlb.foreign_config.nginx.logins import (
     passes_login_cookie,
 )
 from meshlb.foreign_config.nginx.logs import trace_option
+from meshlb.foreign_config.nginx.parser import Directive
 from meshlb.foreign_config.nginx.pools import seconds_of
 from meshlb.foreign_config.nginx.server_draft import ServerDraft
-from meshlb.foreign_config.nginx.syntax import Directive, Scope
+from meshlb.foreign_config.nginx.syntax import Scope
 from meshlb.foreign_config.routing import header_fields
 from meshlb.foreign_config.routing.limits import (
     ONE_LIMIT_ADVICE,

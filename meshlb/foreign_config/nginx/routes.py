@@ -42,6 +42,7 @@ from meshlb.foreign_config.nginx.internal_redirects import (
     refuse_if_target_restricted,
 )
 from meshlb.foreign_config.nginx.locations import LocationRule, all_locations_in
+from meshlb.foreign_config.nginx.parser import Directive
 from meshlb.foreign_config.nginx.proxy_pass import read_proxy_pass
 from meshlb.foreign_config.nginx.rewrite_script import SCRIPT_DIRECTIVES, read_script
 from meshlb.foreign_config.nginx.route_options import (
@@ -50,7 +51,7 @@ from meshlb.foreign_config.nginx.route_options import (
     set_response_headers,
 )
 from meshlb.foreign_config.nginx.server_draft import UNCONDITIONAL, RouteDraft, ServerDraft
-from meshlb.foreign_config.nginx.syntax import Directive, Scope
+from meshlb.foreign_config.nginx.syntax import Scope
 from meshlb.foreign_config.notes import DASHBOARD_ADVICE, ROUTE_LOST
 from meshlb.foreign_config.routing.criteria import ALWAYS, NEVER, Condition, Criterion, one_of
 

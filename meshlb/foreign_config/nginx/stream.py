@@ -32,6 +32,7 @@ from meshlb.foreign_config.nginx.checks import HealthChecks
 from meshlb.foreign_config.nginx.directives import report_unused
 from meshlb.foreign_config.nginx.key_variables import UpstreamKeys
 from meshlb.foreign_config.nginx.logs import read_log
+from meshlb.foreign_config.nginx.parser import Directive
 from meshlb.foreign_config.nginx.pools import (
     add_single_backend_pool,
     add_upstream,
@@ -41,7 +42,7 @@ from meshlb.foreign_config.nginx.pools import (
     tls_version_options,
 )
 from meshlb.foreign_config.nginx.shared_limits import PoolTimeouts
-from meshlb.foreign_config.nginx.syntax import Directive, Scope
+from meshlb.foreign_config.nginx.syntax import Scope
 from meshlb.foreign_config.notes import ROUTE_LOST
 from meshlb.foreign_config.source import SourceLine
 from meshlb.model import WEIGHT_MAX, Address

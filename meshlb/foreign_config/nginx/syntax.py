@@ -1,6 +1,4 @@
-"""Parses the syntax of nginx: directives, blocks, and the files that they include.
-
-`ngx_conf_file.c` in nginx defines the syntax. Only `include` and Lua blocks get special treatment.
+"""Reads nginx's files with those that they include, and looks directives up as nginx inherits them.
 
 `Files.read` returns a tree of `Directive`s, with includes expanded. `Scope` looks directives up by
 nginx's rules of inheritance. It records which ones the import has used, so that all others can be
@@ -11,10 +9,11 @@ import glob
 import os
 import re
 from collections.abc import Iterator, Sequence
-from dataclasses import field
+from dataclasses import field, replace
 from pathlib import Path
 from typing import Final
 
+from meshlb.foreign_config.nginx.parser import DEPTH_MAX, Directive, parse
 from meshlb.foreign_config.notes import ROUTE_LOST, Notes, UsedLines
 from meshlb.foreign_config.source import (
     FILE_BYTES_MAX,
@@ -28,9 +27,6 @@ from meshlb.records import dataclass
 FILES_MAX: Final = 5_000
 """The most included files, each counted as often as it is included. Some machines have thousands of
 sites; an import with more files fails."""
-
-DEPTH_MAX: Final = 50
-"""The deepest nesting of blocks and includes, or the import fails; real files have about five."""
 
 DEFAULT_CONFIG_FOLDER: Final = "/etc/nginx/"
 """nginx's usual configuration folder. When a copy of a configuration is imported, paths below this
@@ -73,70 +69,6 @@ _INHERITED_TOGETHER: Final = {"allow", "deny"}
 """The directives that are inherited together: a block that has either one inherits neither."""
 _CASE_INSENSITIVE_VALUES: Final = ("any", "off", "on", "optional")
 """Values that nginx accepts in both upper and lower case."""
-
-_NEEDLESS_BRACES: Final = re.compile(r"\$\{(\w+)\}(?![\w.-])")
-"""Matches `${name}` where `$name` would mean the same."""
-_TOKEN: Final = re.compile(
-    r"""(?P<space>\s+|\#[^\n]*)
-    |(?P<mark>[;{}])
-    |"(?P<double>(?:[^"\\]|\\.)*)"
-    |'(?P<single>(?:[^'\\]|\\.)*)'
-    |(?P<word>(?!["'])(?:\$\{[^}\s]*\}|\\.|[^\s;{}\\])+|\\)""",
-    re.VERBOSE | re.DOTALL,
-)
-_EXTRA_BRACE: Final = "found a `}` without its `{`"
-_ESCAPE: Final = re.compile(r"\\([\"' \\tnr])")
-_ESCAPED_CHARACTERS: Final = {"t": "\t", "n": "\n", "r": "\r"}
-_LUA_BRACE: Final = re.compile(r"""--[^\n]*|"(?:[^"\\\n]|\\.)*"|'(?:[^'\\\n]|\\.)*'|[{}]""")
-"""Matches a brace in Lua code, or a comment or a string, in which braces do not count."""
-
-
-@dataclass(frozen=True, slots=True)
-class Directive:
-    """One directive of nginx, such as `listen 80;` or `location /a { ... }`.
-
-    Attributes:
-        place: the file and the line where the directive begins.
-        words: its arguments, without quotes.
-        block: the directives in its braces; None if it has no braces, or has Lua code in them.
-        comment: for a directive with a block, the comment right above it.
-    """
-
-    place: SourceLine
-    name: str
-    words: tuple[str, ...]
-    block: tuple[Directive, ...] | None = None
-    comment: str = field(default="", compare=False)
-    _indexes_by_name: dict[str, list[int]] = field(default_factory=dict, compare=False, repr=False)
-    """The indexes in `block` for each directive name, collected at the first look-up."""
-
-    @property
-    def text(self) -> str:
-        """The directive without quotes and without its block."""
-        return " ".join((self.name, *self.words))
-
-    @property
-    def value(self) -> str:
-        """The first argument; empty if there is none."""
-        return "".join(self.words[:1])
-
-    @property
-    def child_names(self) -> set[str]:
-        """The names of the directives in the block."""
-        return set(self._indexes_by_name) or {child.name for child in self.block or ()}
-
-    def find_all(self, *names: str) -> Iterator[Directive]:
-        """Return the directives of these names in the block, in order."""
-        block = self.block or ()
-        if block and not self._indexes_by_name:
-            for index, child in enumerate(block):
-                self._indexes_by_name.setdefault(child.name, []).append(index)
-        indexes = [index for name in set(names) for index in self._indexes_by_name.get(name, ())]
-        return (block[index] for index in sorted(indexes))
-
-    def find_last(self, name: str) -> Directive | None:
-        """Return the last directive of this name in the block."""
-        return next(reversed(list(self.find_all(name))), None)
 
 
 @dataclass(frozen=True, slots=True)
@@ -245,65 +177,25 @@ class Files:
             UnreadableError: quotes, braces or semicolons do not match, or the files exceed a limit.
         """
         self._count_towards_limit(text, start)
+        return self._with_includes(parse(text, start, depth), depth, in_server=in_server)
 
-        # The directives so far: those at the top level, then those of each open block.
-        stack: list[list[Directive]] = [[]]
-        # For each open block: where it begins, and the words in front of its `{`.
-        open_blocks: list[tuple[SourceLine, tuple[str, ...]]] = []
-        words: list[str] = []  # The name and the arguments of the current directive.
-        comments = dict(_comments_by_line(text, start.line))
-        offset = 0
-        line = start.line
-        origin = start  # Where the current directive begins.
-        while offset < len(text):
-            match = _TOKEN.match(text, offset)
-            if match is None:
-                raise UnreadableError(f"{start.file}:{line}: a quote is never closed")
-            mark = match["mark"]  # One of `;`, `{` and `}`, if the token is such punctuation.
-            if match["space"] is None and mark is None:
-                origin = origin if words else SourceLine(start.file, line)
-                words.append(_unquote(match))
-            elif mark == ";" and words:
-                opened_server = any(
-                    head[:1] in (("location",), ("server",)) for _, head in open_blocks
+    def _with_includes(
+        self, block: Sequence[Directive], depth: int, *, in_server: bool
+    ) -> tuple[Directive, ...]:
+        """Return `block` with the directives of each included file in place of its `include`."""
+        expanded = list[Directive]()
+        for directive in block:
+            if directive.block is not None:
+                is_inside = in_server or directive.name in ("location", "server")
+                inner = self._with_includes(directive.block, depth + 1, in_server=is_inside)
+                expanded.append(replace(directive, block=inner))
+            elif directive.name == "include" and len(directive.words) == 1:
+                expanded += self._include(
+                    directive.place, directive.value, depth, in_server=in_server
                 )
-                stack[-1] += self._expand_directive(
-                    origin, words, depth + len(open_blocks), in_server=in_server or opened_server
-                )
-                words = []
-            elif mark == "{":
-                if len(open_blocks) + depth >= DEPTH_MAX:
-                    raise UnreadableError(f"{start.file}:{line}: blocks are nested too deeply")
-                if words and words[0].endswith("_by_lua_block"):
-                    # Lua has another syntax, so skip the code, and keep only the directive.
-                    end = _end_of_lua(text, match.end())
-                    line += text.count("\n", offset, end)
-                    stack[-1].append(Directive(origin, words[0], tuple(words[1:])))
-                    offset = end
-                    words = []
-                    continue
-                opened_at = origin if words else SourceLine(start.file, line)
-                open_blocks.append((opened_at, tuple(words)))
-                stack.append([])
-                words = []
-            elif mark == "}":
-                if words or not open_blocks:
-                    fault = f"a `;` is missing after `{words[-1]}`" if words else _EXTRA_BRACE
-                    raise UnreadableError(f"{start.file}:{line}: {fault}")
-                block = tuple(stack.pop())
-                opened_at, head = open_blocks.pop()
-                if head:
-                    arguments = _arguments(*head)
-                    comment = comments.get(opened_at.line, "")
-                    stack[-1].append(Directive(opened_at, head[0], arguments, block, comment))
-            line += text.count("\n", offset, match.end())
-            offset = match.end()
-        if open_blocks:
-            opened_at, head = open_blocks[-1]
-            raise UnreadableError(f"{opened_at}: the block of `{' '.join(head)}` is never closed")
-        if words:
-            raise UnreadableError(f"{origin}: a `;` is missing after `{words[-1]}`")
-        return tuple(stack[0])
+            else:
+                expanded.append(directive)
+        return tuple(expanded)
 
     def _count_towards_limit(self, text: str, start: SourceLine) -> None:
         """Add `text` to the size of all files; raise `UnreadableError` if that is too large."""
@@ -314,19 +206,10 @@ class Files:
                 "import them in parts"
             )
 
-    def _expand_directive(
-        self, source_line: SourceLine, words: list[str], depth: int, *, in_server: bool
+    def _include(
+        self, source_line: SourceLine, pattern: str, depth: int, *, in_server: bool
     ) -> Iterator[Directive]:
-        """Yield a directive without a block, or for an `include`, the directives of its files.
-
-        `in_server` says whether there is a `server` or a `location` around the directive, in any
-        file.
-        """
-        if words[0] != "include" or len(words) != 2:
-            yield Directive(source_line, words[0], tuple(words[1:]))
-            return
-
-        pattern = words[1]
+        """Yield the directives of the files that an `include` names; see `read` for the rest."""
         paths = self._included_files(pattern)
         is_glob = glob.has_magic(pattern)
         if not paths and not (is_glob and self._folder_exists(pattern)):
@@ -422,43 +305,3 @@ class Files:
         if not os.access(folder, os.R_OK):
             raise UnreadableError(f"{folder}: cannot be listed; import as a user who may read it")
         return True
-
-
-def _comments_by_line(text: str, first_line_number: int) -> Iterator[tuple[int, str]]:
-    """Yield (line number, the comment above that line) for each line that has a comment.
-
-    Commented-out directives and separators such as `#-----` are not counted as comments.
-    """
-    comment_lines: list[str] = []
-    for number, line in enumerate(text.split("\n"), first_line_number):
-        content = line.strip(" \t#=*-")
-        if not line.lstrip().startswith("#"):
-            if comment_lines and content:
-                yield number, " ".join(comment_lines)
-            comment_lines = []
-        elif re.search(r"\w", content) and not content.endswith((";", "{", "}")):
-            comment_lines.append(content)
-
-
-def _arguments(name: str, *words: str) -> tuple[str, ...]:
-    """Return the arguments of a block; `location =/a` means `location = /a`."""
-    if name == "location" and len(words) == 1 and (modifier := re.match(r"=|\^~|~\*?", words[0])):
-        return modifier[0], words[0][modifier.end() :]
-    return words
-
-
-def _unquote(match: re.Match[str]) -> str:
-    """Return the text of a token, without its quotes, and with its escapes resolved."""
-    word = match["double"] or match["single"] or match["word"] or ""
-    word = _NEEDLESS_BRACES.sub(r"$\1", word)
-    return _ESCAPE.sub(lambda escape: _ESCAPED_CHARACTERS.get(escape[1], escape[1]), word)
-
-
-def _end_of_lua(text: str, offset: int) -> int:
-    """Return the offset after the brace that closes a block of Lua, which begins at `offset`."""
-    depth = 1
-    for match in _LUA_BRACE.finditer(text, offset):
-        depth += {"{": 1, "}": -1}.get(match[0], 0)
-        if depth == 0:
-            return match.end()
-    return len(text)

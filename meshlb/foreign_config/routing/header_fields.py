@@ -10,7 +10,7 @@ from typing import Any, Final
 
 from meshlb.core.protocols.http.placeholders import CLIENT, HOST, IN_FIELDS, REQUEST_ID
 from meshlb.foreign_config.draft import Options, is_valid_option
-from meshlb.foreign_config.nginx.syntax import Directive
+from meshlb.foreign_config.nginx.parser import Directive
 from meshlb.foreign_config.routing.client_certificates import FIELD_BY_NGINX_VARIABLE
 
 TRUSTED_PROXIES_ADVICE: Final = (

@@ -9,7 +9,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from meshlb.foreign_config.nginx.access import access_rules_of, denied_clients, status_for_everybody
-from meshlb.foreign_config.nginx.syntax import Directive, Files, Scope
+from meshlb.foreign_config.nginx.parser import Directive
+from meshlb.foreign_config.nginx.syntax import Files, Scope
 from meshlb.foreign_config.notes import Notes
 from meshlb.foreign_config.source import SourceLine
 from meshlb.migration.convert import Conversion

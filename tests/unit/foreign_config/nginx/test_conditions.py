@@ -15,7 +15,8 @@ from meshlb.foreign_config.nginx.conditions import (
     host_patterns,
     listener_constants,
 )
-from meshlb.foreign_config.nginx.syntax import Directive, Files
+from meshlb.foreign_config.nginx.parser import Directive
+from meshlb.foreign_config.nginx.syntax import Files
 from meshlb.foreign_config.notes import Notes
 from meshlb.foreign_config.routing.criteria import ALWAYS, NEVER
 from meshlb.foreign_config.source import SourceLine

@@ -6,7 +6,8 @@ import pytest
 
 from meshlb.foreign_config.nginx.conditions import certain_cases
 from meshlb.foreign_config.nginx.locations import Locations, locations_of
-from meshlb.foreign_config.nginx.syntax import Directive, Files, Scope
+from meshlb.foreign_config.nginx.parser import Directive
+from meshlb.foreign_config.nginx.syntax import Files, Scope
 from meshlb.foreign_config.notes import Notes
 from meshlb.foreign_config.routing.criteria import to_route_options
 from meshlb.foreign_config.source import SourceKind, SourceLine

@@ -7,12 +7,13 @@ from typing import Any
 import pytest
 
 from meshlb.config.schema.tls import VERIFY_DEPTH_MAX
+from meshlb.foreign_config.nginx.parser import Directive
 from meshlb.foreign_config.nginx.pools import (
     client_verification_options,
     tls_to_backends,
     tls_version_options,
 )
-from meshlb.foreign_config.nginx.syntax import Directive, Files, Scope
+from meshlb.foreign_config.nginx.syntax import Files, Scope
 from meshlb.foreign_config.notes import Notes
 from meshlb.foreign_config.source import SourceLine
 from meshlb.migration.convert import Conversion

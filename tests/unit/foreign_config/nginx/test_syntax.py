@@ -3,7 +3,8 @@ from pathlib import Path
 import pytest
 
 from meshlb.foreign_config.nginx import syntax as nginx_syntax
-from meshlb.foreign_config.nginx.syntax import Directive, Files
+from meshlb.foreign_config.nginx.parser import Directive
+from meshlb.foreign_config.nginx.syntax import Files
 from meshlb.foreign_config.notes import Notes
 from meshlb.foreign_config.source import FILE_BYTES_MAX, SourceLine, UnreadableError
 from meshlb.migration.convert import Conversion, convert_text
