@@ -2,7 +2,7 @@
 
 A rule with a match that cannot be translated answers 500. That match is widened instead of dropped,
 so that the error reaches all requests which the rule was meant for. For example, the unsupported
-expression `/admin/(?!open).*` becomes `/admin/*`. This module must not depend on hosts, filters or
+expression `/admin/(?!open).*` becomes `/admin/.*`. This module must not depend on hosts, filters or
 other rules.
 
 Paths are compared after dot segments and repeated slashes are resolved. Repeated header fields are
@@ -13,7 +13,7 @@ and before prefixes, the longest one first.
 
 import re
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import field
 from typing import Any, Final
 
@@ -26,6 +26,7 @@ from meshlb.kubernetes.gateway.values import (
     validate_fields,
     validate_option,
 )
+from meshlb.kubernetes.translation.locations import has_outer_alternative
 from meshlb.kubernetes.translation.objects import Options
 from meshlb.records import dataclass
 
@@ -41,6 +42,13 @@ _REGEX_TYPE: Final = "RegularExpression"
 _match_literal_prefix = re.compile(r"\^?(/(?:[\w/~-](?![*?{])){0,1000})", re.ASCII).match
 # A name of only dots is refused: as a path segment, `..` would lead to another path.
 _is_grpc_name = re.compile(r"(?!\.+$)[\w.]*", re.ASCII).fullmatch
+_is_flags = re.compile(r"\(\?[a-zA-Z-]*\)").fullmatch
+# A quoted text, an escape, a class, flags, the start of a group, or any other character.
+_regex_token = re.compile(
+    r"\\Q.*?(?:\\E|\Z)|\\[pP]\{[^}]*\}|\\.|\[\^?\]?(?:\[:\^?\w+:\]|\\.|[^]])*\]"
+    r"|\(\?(?:[a-zA-Z-]*[:)]|P?<\w+>|<?[=!])|.",
+    re.DOTALL,
+)
 _regex_metacharacter = re.compile(r"[\\.+*?()|\[\]{}^$]")
 
 
@@ -129,15 +137,22 @@ def _add_path(match: Match, path: Any, field_path: str) -> None:
     """Translate the `path` of an HTTPRoute's match into `match`."""
     text = path.get("value", "/") if isinstance(path, dict) else ""
     # Begin with the path's literal start as a prefix. That stays in force if a check below fails.
-    if literal := _match_literal_prefix(str(text)):
+    literal = _match_literal_prefix(str(text))
+    if literal and not has_outer_alternative(str(text)):
         match.path_options = {"path": f"{literal[1]}*"}
         match.path_rank = (_PREFIX, -len(literal[1].rstrip("/")))
+    if isinstance(path, dict) and path.get("type") == _REGEX_TYPE:
+        match.path_rank = _REGEX, -len(str(text))  # A widened match keeps its precedence.
 
     match_type = validate_fields(path, field_path, type=str, value=str).get("type", "PathPrefix")
     if match_type == _REGEX_TYPE:
+        with suppress(UnsupportedError):  # This is narrower than the literal start.
+            widened = validate_option("path_regex", _without_lookarounds(text), field_path)
+            match.path_options = {
+                "path_regex": validate_option("path_regex", _anchored(widened), field_path)
+            }
         anchored = _anchored(validate_option("path_regex", text, field_path))
         match.path_options = {"path_regex": validate_option("path_regex", anchored, field_path)}
-        match.path_rank = _REGEX, -len(text)
         return
     if match_type not in ("Exact", "PathPrefix"):
         raise unexpected_value(field_path, f"Exact, PathPrefix or {_REGEX_TYPE}", match_type)
@@ -161,6 +176,22 @@ def _add_path(match: Match, path: Any, field_path: str) -> None:
     match.path_rank = _PREFIX, -len(prefix)
 
 
+def _without_lookarounds(regex: str) -> str:
+    """Return an expression without its `(?!…)` and the like, so that it matches no fewer texts."""
+    kept = []
+    depth = 0
+    for token in _regex_token.findall(regex):
+        if not depth and token not in ("(?=", "(?!", "(?<=", "(?<!"):
+            kept.append(token)
+        elif token.startswith("(") and not _is_flags(token):
+            depth += 1
+        elif token == ")":
+            depth -= 1
+            if not depth:
+                kept.append("(?:)")  # A quantifier must not pass to the token before.
+    return regex if depth else "".join(kept)
+
+
 def _add_grpc_method(match: Match, raw: object, field_path: str) -> None:
     """Translate the `method` of a GRPCRoute's match into a match for the path `/SERVICE/METHOD`."""
     method_match = validate_fields(raw, field_path, type=str, service=str, method=str)
@@ -172,13 +203,14 @@ def _add_grpc_method(match: Match, raw: object, field_path: str) -> None:
     # Begin with all methods of the service. That stays in force if a check below fails.
     if service and _is_grpc_name(service):
         match.path_options = {"path": validate_option("path", f"/{service}", field_path)}
-        match.path_rank = -len(service), 0
+    if service or method:  # A match for all calls must not outrank the paths of HTTPRoutes.
+        match.path_rank = -len(service), -len(method)
 
     # A method without a service needs an expression too, in which any service matches.
     if match_type == _REGEX_TYPE or (match_type == "Exact" and method and not service):
         patterns = service or "[^/]+", _as_regex(match_type, method, field_path) or "[^/]+"
         validated = (validate_option("path_regex", pattern, field_path) for pattern in patterns)
-        segments = (f"(?:{pattern.removeprefix('^').removesuffix('$')})" for pattern in validated)
+        segments = (f"(?:{_without_anchors(pattern, field_path)})" for pattern in validated)
         match.path_options = {
             "path_regex": validate_option("path_regex", f"^/{'/'.join(segments)}$", field_path)
         }
@@ -194,8 +226,39 @@ def _add_grpc_method(match: Match, raw: object, field_path: str) -> None:
             "exact": True,
         }
 
-    if service or method:  # A match for all calls must not outrank the paths of HTTPRoutes.
-        match.path_rank = -len(service), -len(method)
+
+def _without_anchors(regex: str, field_path: str) -> str:
+    """Return an expression for a whole name without its anchors, to be part of one for the path."""
+    tokens = _regex_token.findall(regex)
+    tokens = _drop_leading(tokens, ("^", r"\A"), opening="(", closing=")")
+    tokens = _drop_leading(tokens[::-1], ("$", r"\z"), opening=")", closing="(")[::-1]
+    if not {"^", r"\A", "$", r"\z"}.isdisjoint(tokens):
+        raise unexpected_value(field_path, "anchors only at the ends of a name", regex)
+    return "".join(tokens)
+
+
+def _drop_leading(
+    tokens: list[str], anchors: tuple[str, ...], *, opening: str, closing: str
+) -> list[str]:
+    """Return the tokens of a valid expression without the `anchors` that no text can precede."""
+    kept = []
+    is_first = True
+    groups_are_first = [True]
+    for token in tokens:
+        if token in anchors and is_first:
+            continue
+        kept.append(token)
+        if _is_flags(token):
+            continue
+        if token.startswith(opening):
+            groups_are_first.append(is_first)
+        elif token == "|":
+            is_first = groups_are_first[-1]
+        else:
+            is_first = False
+            if token.startswith(closing):
+                groups_are_first.pop()
+    return kept
 
 
 def _add_value_conditions(match: Match, option: str, entries: list[Any], field_path: str) -> None:
