@@ -23,16 +23,19 @@ from meshlb.foreign_config.draft import (
     parse_number,
 )
 from meshlb.foreign_config.nginx.parser import Directive
-from meshlb.foreign_config.nginx.syntax import Scope
-from meshlb.foreign_config.notes import NO_COUNTERPART, advice_table, unset_variables_advice
+from meshlb.foreign_config.notes import NO_COUNTERPART, advice_table
 from meshlb.foreign_config.routing.limits import limit_connections
 from meshlb.foreign_config.source import SourceLine, UnreadableError, read_text
+from meshlb.foreign_config.words import UsedWords
 from meshlb.model import Address
 
 FILES_MAX: Final = 100
 DEPTH_MAX: Final = 20
 """The most included files, and the deepest nesting of blocks. Real files have two or three; an
 import with more fails."""
+
+LINE_CHARACTERS_MAX: Final = 10_000
+"""The longest line that variables may expand to; in a longer one they stay, and get a note."""
 
 CLUSTER_PORT: Final = 7946
 """The port that nodes use among themselves after `meshlb init`."""
@@ -72,38 +75,64 @@ _TRACKING_ADVICE: Final = {
 }
 """The advice for each `track_*` block of a VRRP instance or sync group."""
 
-# The advice for each keyword in a `vrrp_instance`, a `vrrp_sync_group` and a `virtual_server`. An
-# empty text means that the keyword gets no note.
-_INSTANCE_ADVICE: Final = advice_table(
+_ADVICE: Final = advice_table(
     {
-        """
-    accept advert_int authentication debug down_timer_adverts garp_extra_if
-    interface lvs_sync_daemon_interface mcast_dst_ip mcast_src_ip native_ipv6 no_accept nopreempt
-    preempt preempt_delay priority state strict_mode unicast_peer unicast_src_ip
-    unicast_ttl use_vmac version virtual_ipaddress virtual_ipaddress_excluded virtual_router_id
-    vmac_xmit_base
-    """: "",
         "dont_track_primary": "a node always watches the interface of a floating address",
-        "notify": _SCRIPTS_ADVICE,
-    },
-)
-_SYNC_GROUP_ADVICE: Final = advice_table(
-    {"global_tracking group sync_group_tracking_weight": "", "notify": _SCRIPTS_ADVICE}
-)
-_VIRTUAL_SERVER_ADVICE: Final = advice_table(
-    {
-        """
-    alpha connect_timeout delay_before_retry delay_loop ha_suspend hysteresis ip_family lb_algo
-    lb_kind lvs_method lvs_sched nat_mask omega persistence_timeout protocol
-    quorum real_server retry sorry_server virtualhost warmup
-    """: "",
-        "notify": _SCRIPTS_ADVICE,
+        "no_accept strict_mode": "a node accepts clients at its floating addresses",
+        "notify quorum_down quorum_up": _SCRIPTS_ADVICE,
         "persistence_engine": "meshlb recognises these clients only by their address",
         "persistence_granularity": "meshlb treats each address as one client",
-        "quorum_down": _SCRIPTS_ADVICE,
-        "quorum_up": _SCRIPTS_ADVICE,
+        "BFD_CHECK DNS_CHECK FILE_CHECK MISC_CHECK PING_CHECK SMTP_CHECK SSL_GET UDP_CHECK digest "
+        "regex": _OTHER_CHECK_ADVICE,
     },
 )
+"""The advice for the keywords that are not converted."""
+
+_ANY: Final = ".*"
+_NUMBER: Final = r"[\d.]+"
+_CHECK_SETTINGS: Final = {
+    "connect_timeout delay_before_retry delay_loop nb_get_retry retry warmup": _NUMBER,
+    "virtualhost": r"\S+",
+    "alpha": "(?:on|off)?",
+}
+_CHECK: Final = _CHECK_SETTINGS | {"connect_ip": r"\S+", "connect_port": r"\d+", "url": ""}
+_SHAPES: Final = {
+    "": {
+        "global_defs vrrp_script vrrp_track_file vrrp_track_process": _ANY,
+        "vrrp_instance vrrp_sync_group virtual_server_group": r"\S+",
+        "virtual_server": r"\S+ \S+",
+    },
+    "vrrp_instance": {
+        "advert_int debug down_timer_adverts preempt_delay priority unicast_ttl version "
+        "virtual_router_id": _NUMBER,
+        "accept authentication native_ipv6 nopreempt preempt unicast_peer virtual_ipaddress "
+        "virtual_ipaddress_excluded vmac_xmit_base": "",
+        "interface lvs_sync_daemon_interface mcast_dst_ip mcast_src_ip unicast_src_ip": r"\S+",
+        "garp_extra_if use_vmac": _ANY,
+        "state": "MASTER|BACKUP",
+        "strict_mode": "off",
+    },
+    "vrrp_sync_group": {"global_tracking group sync_group_tracking_weight": ""},
+    "virtual_server": _CHECK_SETTINGS
+    | {
+        "hysteresis quorum": "[01]",
+        "ha_suspend omega": "",
+        "ip_family lb_algo lb_kind lvs_method lvs_sched nat_mask protocol": r"\S+",
+        "persistence_timeout": r"\S*",
+        "real_server sorry_server": r"\S+(?: \S+)?",
+    },
+    "real_server": _CHECK_SETTINGS
+    | {"uthreshold weight": r"\d+", "HTTP_GET TCP_CHECK inhibit_on_failure": ""},
+    "HTTP_GET": _CHECK,
+    "TCP_CHECK": _CHECK,
+    "url": {"path virtualhost": r"\S+", "status_code": r"[\d -]+"},
+}
+"""For each kind of block, the keywords that are converted or make no difference, with the shapes of
+their arguments. Any other keyword or argument gets a note.
+"""
+_ADDRESS_OPTIONS: Final = r"(?:brd|broadcast|dev|label) \S+|scope global|no_track"
+"""The words after a virtual IP that make no difference, as a node finds the interface itself."""
+
 _BALANCE_BY_SCHEDULER: Final = {
     **dict.fromkeys(("lc", "wlc", "sed", "nq", "lblc", "lblcr"), "least-connections"),
     **dict.fromkeys(("sh", "mh", "dh"), "rendezvous"),
@@ -116,11 +145,6 @@ _UNWEIGHTED_SCHEDULERS: Final = ("rr", "lc")
 _CHECK_TIMEOUT_S: Final = 5
 """The default of keepalived's `connect_timeout`."""
 
-_UNSUPPORTED_CHECKS: Final = (
-    *("BFD_CHECK", "DNS_CHECK", "FILE_CHECK", "MISC_CHECK", "PING_CHECK", "SMTP_CHECK"),
-    *("SSL_GET", "UDP_CHECK"),
-)
-
 
 def read(text: str, start: SourceLine, draft: Draft) -> None:
     """Fill `draft` from the text of a `keepalived.conf`, whose first line is `start`.
@@ -130,16 +154,13 @@ def read(text: str, start: SourceLine, draft: Draft) -> None:
     """
     # The types for nginx's directives fit here too: a name, further `words`, and perhaps a `block`.
     root = Directive(start, "", (), _Parser(draft).read(text, start))
-    for directive in root.block or ():
-        # A line for one machine (`@ID`), a repetition (`~SEQ`) or `includer` can hold whole blocks.
-        if directive.name.startswith(("@", "~", "include")):
-            draft.notes.add_route_lost(directive, "is not read: write it out, and import again")
+    used = UsedWords()
+    _note_unconverted(root, used, draft)
     for instance in root.find_all("vrrp_instance"):
-        _read_instance(instance, draft)
+        _read_instance(instance, used, draft)
     _read_preemption([*root.find_all("vrrp_instance")], draft)
     for group in root.find_all("vrrp_sync_group"):
         draft.notes.add_for_line(group, "meshlb moves each address independently of the others")
-        _note_unconverted(group, _SYNC_GROUP_ADVICE, draft)
     server_groups = {
         " ".join(server_group.words): server_group
         for server_group in root.find_all("virtual_server_group")
@@ -148,30 +169,35 @@ def read(text: str, start: SourceLine, draft: Draft) -> None:
         _read_virtual_server(server, server_groups, draft)
 
 
-def _read_instance(instance: Directive, draft: Draft) -> None:
+def _read_instance(instance: Directive, used: UsedWords, draft: Draft) -> None:
     """Read the virtual IPs of a `vrrp_instance`, and the machines that share them."""
     for block in instance.find_all("virtual_ipaddress", "virtual_ipaddress_excluded"):
         for entry in block.block or ():
             # The first word of an entry, parsed as its name, is the address.
             if is_valid_option("cluster.addresses", entry.name):
                 draft.addresses.setdefault(entry.name)
+                used.take(entry, _ADDRESS_OPTIONS)
+                used.report_left_over(entry, draft, None)
             else:
                 advice = "expected an IP address that can move from one machine to another"
-                if (variable := _VARIABLE.search(entry.name)) is not None:
-                    advice = unset_variables_advice("keepalived", variable[1] or variable[2])
+                if _VARIABLE.search(entry.name):
+                    advice = "has a variable that the file does not define: render it first"
                 draft.notes.add_for_line(entry, advice)
 
     # The unicast peers and this machine will be the members of the cluster.
-    hosts = [
-        entry.name for block in instance.find_all("unicast_peer") for entry in block.block or ()
-    ]
+    peers = [entry for block in instance.find_all("unicast_peer") for entry in block.block or ()]
+    hosts = [(entry.name, entry) for entry in peers]
     if hosts:
-        hosts += [entry.value for entry in instance.find_all("unicast_src_ip")]
-    addresses = [backend_address(f"[{host}]:{CLUSTER_PORT}") for host in hosts]
+        hosts += [(entry.value, entry) for entry in instance.find_all("unicast_src_ip")]
+    addresses = [backend_address(f"[{host}]:{CLUSTER_PORT}") for host, _ in hosts]
+    for (_, entry), address in zip(hosts, addresses, strict=True):
+        if address is None:
+            draft.notes.add_for_line(entry, "expected the address of a machine; left out")
+    for entry in peers:
+        used.report_left_over(entry, draft, None)
     draft.members |= dict.fromkeys(
         sorted(str(address) for address in addresses if address is not None)
     )
-    _note_unconverted(instance, _INSTANCE_ADVICE, draft)
 
 
 def _read_preemption(instances: Sequence[Directive], draft: Draft) -> None:
@@ -179,10 +205,9 @@ def _read_preemption(instances: Sequence[Directive], draft: Draft) -> None:
     preempting = []
     for instance in instances:
         nopreempt = instance.find_last("nopreempt")
-        scope = Scope((instance,))
         if nopreempt is None:
             preempting.append(instance)
-        elif scope.use_value("state") == "MASTER" or scope.use_value("priority") == "255":
+        elif _value_of("state", instance) == "MASTER" or _value_of("priority", instance) == "255":
             preempting.append(instance)
             advice = (
                 "keepalived ignores this with `state MASTER` or `priority 255`; to keep addresses "
@@ -203,8 +228,7 @@ def _read_virtual_server(server: Directive, groups: dict[str, Directive], draft:
 
     `groups` has the `virtual_server_group` blocks by their names.
     """
-    # `use_value` returns the first argument of that directive, or an empty text.
-    protocol = Scope((server,)).use_value("protocol").lower() or "tcp"
+    protocol = _value_of("protocol", server).lower() or "tcp"
     addresses = list(_addresses_of(server, groups, draft))
     if not addresses or protocol not in ("tcp", "udp"):
         advice = "expected an address, a port, and TCP or UDP; left out"
@@ -237,7 +261,6 @@ def _read_virtual_server(server: Directive, groups: dict[str, Directive], draft:
             is_in_pool = any(row.place == backend.place for row in pool.backends)
             if is_in_pool and not backend.find_last("HTTP_GET"):
                 draft.notes.add_for_line(backend, UNCHECKED_SERVER_ADVICE)
-    _note_unconverted(server, _VIRTUAL_SERVER_ADVICE, draft)
 
 
 def _keep_tcp_checks(server: Directive, pool: PoolDraft, draft: Draft) -> None:
@@ -278,7 +301,8 @@ def _addresses_of(
         group = groups.get(" ".join(server.words[1:]))
         for entry in group.block or () if group else ():
             addresses = listener_addresses(f"[{entry.name}]:{entry.value}")
-            if not addresses:
+            if not addresses or entry.words[1:]:
+                addresses = []
                 draft.notes.add_route_lost(entry, "expected one address and a port; left out")
             yield from addresses
     elif len(server.words) > 1:  # The words are an address and a port.
@@ -332,7 +356,7 @@ def _read_real_server(
     real_server: Directive, server: Directive, default_port: int, pool: PoolDraft, draft: Draft
 ) -> None:
     """Add a `real_server` of the virtual `server` with its weight, limit and health checks."""
-    weight = parse_number(Scope((real_server,)).use_value("weight"))
+    weight = parse_number(_value_of("weight", real_server))
     if weight == 0:
         draft.notes.add_for_line(real_server, "has the weight 0; left out")
         return
@@ -354,9 +378,6 @@ def _read_health(
 
     A probe of meshlb opens a connection, or requests one path: the first `url` of an `HTTP_GET`.
     """
-    for check in real_server.find_all(*_UNSUPPORTED_CHECKS):
-        draft.notes.add(check.place, f"{check.name} of a server", _OTHER_CHECK_ADVICE)
-
     for check in real_server.find_all("HTTP_GET"):
         urls = [*check.find_all("url")]
         for url in urls[1:]:
@@ -364,16 +385,15 @@ def _read_health(
         for url in urls[:1]:
             for option, keyword in (("path", "path"), ("host", "virtualhost")):
                 # The innermost of these blocks that has the keyword decides.
-                text = Scope((url, check, real_server, server)).use_value(keyword)
-                if text and is_valid_option(f"pool.*.health.{option}", text):
+                text = _value_of(keyword, url, check, real_server, server)
+                if text and not is_valid_option(f"pool.*.health.{option}", text):
+                    draft.notes.add(url.place, f"{keyword} {text}", _OTHER_CHECK_ADVICE)
+                elif text:
                     health = pool.options.setdefault("health", {})
                     if health.get(option, text) != text:
                         advice = f"all servers are now probed with this {keyword}: see `health`"
                         draft.notes.add(url.place, f"{keyword} {text}", advice)
                     health[option] = text
-            for entry in url.block or ():
-                if entry.name not in ("path", "status_code", "virtualhost"):
-                    draft.notes.add_for_line(entry, _OTHER_CHECK_ADVICE)
             statuses = ",".join(word for line in url.find_all("status_code") for word in line.words)
             health = pool.options.get("health", {})
             if "path" in health and is_valid_option("pool.*.health.status", statuses):
@@ -381,7 +401,7 @@ def _read_health(
 
     for check in real_server.find_all("HTTP_GET", "TCP_CHECK"):
         health = pool.options.setdefault("health", {})
-        text = Scope((check, real_server, server)).use_value("connect_timeout")
+        text = _value_of("connect_timeout", check, real_server, server)
         is_valid = re.fullmatch(r"[0-9.]+", text) and is_valid_option(
             "pool.*.health.timeout", f"{text}s"
         )
@@ -389,7 +409,7 @@ def _read_health(
         # The pool has one time-out for all its backends, so the longest is used.
         health["timeout"] = max(float(seconds), health.get("timeout", 0))
         connect_ip = check.find_last("connect_ip")
-        is_udp = Scope((server,)).use_value("protocol").lower() == "udp"  # See `_keep_tcp_checks`.
+        is_udp = _value_of("protocol", server).lower() == "udp"  # See `_keep_tcp_checks`.
         if connect_ip and connect_ip.value != real_server.value and not is_udp:
             advice = "meshlb probes the address of the backend itself: check its `health`"
             draft.notes.add_for_line(connect_ip, advice)
@@ -400,15 +420,32 @@ def _read_health(
             backend.options["health"] = {"port": port}
 
 
-def _note_unconverted(block: Directive, advice_by_keyword: dict[str, str], draft: Draft) -> None:
-    """Add a note on each directive of `block`, except those whose advice is an empty text."""
+def _value_of(keyword: str, *blocks: Directive) -> str:
+    """Return the first argument of `keyword` in the first of the `blocks` that has it, or ""."""
+    return next((found.value for block in blocks if (found := block.find_last(keyword))), "")
+
+
+def _note_unconverted(block: Directive, used: UsedWords, draft: Draft) -> None:
+    """Add a note on each directive and argument within `block` that `_SHAPES` does not list."""
+    shapes = advice_table(_SHAPES[block.name])
     for directive in block.block or ():
         name = "notify" if directive.name.startswith("notify_") else directive.name
-        if name in _TRACKING_ADVICE:
+        if name in shapes:
+            if not used.take(directive, f"^(?:{shapes[name]})") and not re.match(shapes[name], ""):
+                draft.notes.add_for_line(directive, "is not converted with this value")
+            else:
+                used.report_left_over(directive, draft, None)
+            if name in _SHAPES:
+                _note_unconverted(directive, used, draft)
+        elif name in _TRACKING_ADVICE:
             tracked = " ".join((name, *(entry.name for entry in directive.block or ())))
             draft.notes.add(directive.place, tracked, _TRACKING_ADVICE[name])
-        elif advice := advice_by_keyword.get(name, NO_COUNTERPART):
-            draft.notes.add_for_line(directive, advice)
+        elif name.startswith(("@", "~", "include")):
+            # A line for one machine (`@ID`), a repetition (`~SEQ`) or `includer` can hold blocks.
+            draft.notes.add_route_lost(directive, "is not read: write it out, and import again")
+        else:
+            subject = f"{name} of a server" if name.isupper() else directive.text
+            draft.notes.add(directive.place, subject, _ADVICE.get(name, NO_COUNTERPART))
 
 
 # Syntax -----------------------------------------------------------------------------------------
@@ -466,15 +503,24 @@ class _Parser:
         A line that defines a variable yields nothing.
         """
         if (definition := _DEFINITION.fullmatch(line)) is not None:
-            self._variables[definition[1]] = definition[2].strip('"')
+            self._variables[definition[1]] = definition[2]
             return
-        # Templates for several machines use variables of the environment.
-        variables = {**os.environ, **self._variables}
-        line = _VARIABLE.sub(lambda match: variables.get(match[1] or match[2], match[0]), line)
+        line = self._expanded(line)
         for match in _TOKEN.finditer(line):
             if match["comment"]:
                 return
             yield match[0] if match["quoted"] is None else match["quoted"]
+
+    def _expanded(self, text: str) -> str:
+        """Replace the variables that the file has defined so far, also those in their values."""
+        for _ in range(DEPTH_MAX):
+            new = _VARIABLE.sub(
+                lambda found: self._variables.get(found[1] or found[2], found[0]), text
+            )
+            if new == text or len(new) > LINE_CHARACTERS_MAX:
+                break
+            text = new
+        return text
 
     def _directives(self, source_line: SourceLine, words: Sequence[str]) -> Iterable[Directive]:
         """Return the directive that `words` form; for an `include`, those of its files."""

@@ -45,14 +45,14 @@ NO_EFFECT: Final = {
             server: ((down|fast)inter|hash-key|init-\S+|max-reuse|(check-)?pool-\S+|ssl-reuse);
             server: (check-reuse-pool|quic-cc-algo|renegotiate|strict-maxconn)""",
         DONE_BY_DEFAULT: r"""
-            mode tcp; balance roundrobin; retries [1-9]\d*; http-reuse (safe|aggressive|always);
-            (timeout connect|contimeout) (5s|5000(ms)?); timeout (client|server) (1m|60s);
-            timeout http-request 10s; timeout tunnel (1h|3600s); tune.bufsize 32768;
-            option (abortonclose|http-keep-alive|redispatch); option forwardfor$;
+            mode tcp$; balance roundrobin$; retries [1-9]\d*$; http-reuse (safe|aggressive|always)$;
+            (timeout connect|contimeout) (5s|5000(ms)?)$; timeout (client|server) (1m|60s)$;
+            timeout http-request 10s$; timeout tunnel (1h|3600s)$; tune.bufsize 32768$;
+            option (abortonclose|forwardfor|http-keep-alive|redispatch( -?[1-9]\d*)?)$;
             stick store-\S+; http-request wait-for-handshake;
-            http-request set-header X-Forwarded-Proto https if \{ ssl_fc \};
-            tcp-request inspect-delay; tcp-request content accept if \{ req.ssl_hello_type 1 \};
-            tcp-request content accept if RDP_COOKIE;
+            http-request set-header X-Forwarded-Proto https if \{ ssl_fc \}$;
+            tcp-request inspect-delay; tcp-request content accept if \{ req.ssl_hello_type 1 \}$;
+            tcp-request content accept if RDP_COOKIE$;
             server: ((check-)?sni-auto|stick|ws auto)""",
         DISABLES_ABSENT_FEATURE: r"""
             no (?!option (redispatch|abortonclose))\S+; option disable-h2-upgrade;

@@ -19,7 +19,7 @@ import re
 from collections.abc import Sequence
 from typing import Final, Protocol
 
-from meshlb.foreign_config.draft import AffectedGetter, Draft
+from meshlb.foreign_config.draft import AffectedGetter, Draft, LostRule
 from meshlb.foreign_config.notes import SourceText
 
 _SPACE_IN_WORD: Final = "\0"
@@ -88,18 +88,22 @@ class UsedWords:
         get_affected: AffectedGetter | None,
         *,
         at: object = None,
+        subject: str = "",
     ) -> None:
         """Add a note on the words of `line` that are left over, if there are any.
 
         `get_affected` returns the routes or listeners to which the line applies, and they are
-        closed. It is None only if no word of such a line can restrict access.
+        closed. It is None only if no word of such a line can restrict access. The note quotes
+        `subject` in place of a line that has a password.
         """
         if words := self.left_over(line, at):
             advice = f"`{' '.join(words)}` is not converted in this line"
+            subject = subject or line.text
             if get_affected is None:
-                draft.notes.add_for_line(line, advice)
+                draft.notes.add(line.place, subject, advice)
             else:
-                draft.fail_closed(line, f"{advice}, and may restrict access", get_affected)
+                advice += ", and may restrict access"
+                draft.lost.append(LostRule(line.place, subject, advice, get_affected))
 
     def _indexes(self, line: WordedLine, at: object) -> set[int]:
         return self._taken.setdefault((id(line), id(at)), (set(), line, at))[0]

@@ -118,9 +118,10 @@ def looks_like_access_control(text: str, case: Case) -> bool:
     )
 
 
-def tests_forwarded_proto(unknown_criterion: Criterion) -> bool:
-    """Return whether a test reads a header that any client can forge, like X-Forwarded-Proto."""
-    return _FORWARDED_PROTO_TEST.search(str(unknown_criterion.value)) is not None
+def tests_forwarded_proto(criterion: Criterion) -> bool:
+    """Return whether a criterion is an unconverted test of a header like X-Forwarded-Proto."""
+    is_match = _FORWARDED_PROTO_TEST.search(str(criterion.value)) is not None
+    return criterion.option == "unknown" and is_match
 
 
 def only_serves_page(line: Line, case: Case) -> bool:
@@ -180,7 +181,9 @@ def tests_affected_by(line: Line) -> str:
 
     if action.endswith(("-header", "-value", "-headers-bin")):
         name = "".join(line.words[2:3])
-        if action.endswith("-bin") or unset_variables_in([name]):  # The header's name is not known.
+        if action.endswith("-bin") or unset_variables_in(
+            line.words[2:3]
+        ):  # The header's name is not known.
             return _header_pattern_tests_regex("")
         is_pattern = line.words[3:4] == ("-m",)
         return _header_pattern_tests_regex(name) if is_pattern else _header_tests_regex(name)
@@ -221,7 +224,7 @@ def paths_changed_by(line: Line) -> Condition:
     It is narrower than `ALWAYS` only for a rewrite whose pattern says which paths it applies to.
     """
     pattern = "".join(line.words[2:3])
-    if unset_variables_in([pattern]):
+    if unset_variables_in(line.words[2:3]):
         return ALWAYS
     if line.first_argument == "set-path" and (
         regsub := re.fullmatch(r"%\[path,regsub\(([^,\"']+),[^,]*\)\]", pattern)

@@ -24,9 +24,25 @@ from meshlb.foreign_config.draft import (
 from meshlb.foreign_config.haproxy.conditions import ConditionContext
 from meshlb.foreign_config.haproxy.fields import PLACEHOLDER_EXPRESSIONS
 from meshlb.foreign_config.haproxy.rules import NO_LOGIN_REQUIRED, RuleLogin, Target
-from meshlb.foreign_config.haproxy.syntax import Line, last_line
+from meshlb.foreign_config.haproxy.syntax import CONDITION, Line, last_line
 from meshlb.foreign_config.haproxy.users import User
-from meshlb.foreign_config.notes import ROUTE_LOST, Notes, UsedLines
+from meshlb.foreign_config.notes import ROUTE_LOST, Notes
+from meshlb.foreign_config.words import UsedWords
+
+DIRECT_RESPONSE_SHAPE: Final = (
+    r"^(?:block|(?:stats )?http-request (?:use-service )?\S+|tcp-request \S+ \S+)"
+    r"(?: (?:default-errorfiles|(?:deny_)?status \d+|hdr \S+ \S+"
+    rf"|(?:content-type|errorfiles?|(?:lf-)?(?:file|string)|realm|rst-ttl) \S+))*{CONDITION}"
+)
+_FURTHER_REDIRECT_OPTIONS: Final = (
+    r"(?: (?:code 30[12378]|append-slash|(?:drop|keep)-query|(?:clear|set)-cookie(?:-fmt)? \S+))*"
+)
+REDIRECT_SHAPE: Final = (
+    rf"^(?:http-request )?redirect{_FURTHER_REDIRECT_OPTIONS} (?:location|prefix|scheme) \S+"
+    + _FURTHER_REDIRECT_OPTIONS
+    + CONDITION
+)
+"""The words that `direct_response_options` and `redirect_options` convert, or add a note on."""
 
 _STATUS_KEYWORDS: Final = ("status", "deny_status")
 """The keywords that are followed by a status code."""
@@ -52,7 +68,7 @@ _URL_WITHOUT_PATH: Final = re.compile(r"\w+://[^/]+/?")
 
 def direct_response_status(line: Line) -> int | None:
     """Return the status with which HAProxy itself answers by this rule; None if it does not."""
-    match line.words:
+    match line.action_words:
         case ("block", *_) | ("stats", "http-request", "deny", *_):
             return 403
         case ("http-request", "auth", *_) | ("stats", "http-request", "auth", *_):
@@ -85,9 +101,7 @@ def direct_response_options(line: Line, notes: Notes) -> Options:
         return {"status_page": METRICS_PAGE}
 
     # The arguments of `return`, up to its condition, are pairs of a name and a value.
-    words = line.words[2:]
-    end = next((at for at, word in enumerate(words) if word in ("if", "unless")), len(words))
-    arguments = dict(zip(words[:end:2], words[1:end:2], strict=False))
+    arguments = dict(zip(line.action_words[2::2], line.action_words[3::2], strict=False))
     if arguments.keys() - {"status", "content-type", "string"}:
         return {}
     answer = fixed_answer(
@@ -106,7 +120,7 @@ def redirect_options(line: Line, notes: Notes) -> Options:
 
     If a route cannot do that, the result is empty.
     """
-    words = line.words[line.words.index("redirect") + 1 :]
+    words = line.action_words
     next_word = dict(pairwise(words))
     kind = next((word for word in ("scheme", "prefix", "location") if word in next_word), "")
     location = PLACEHOLDER_EXPRESSIONS[HOST].sub(HOST, next_word.get(kind, ""))
@@ -160,7 +174,7 @@ _OTHER_STATS_KEYWORDS: Final = frozenset(("socket", "timeout", "maxconn", "bind-
 
 
 def stats_page_of(
-    lines: Sequence[Line], notes: Notes, used_lines: UsedLines, *, serves: bool
+    lines: Sequence[Line], notes: Notes, used: UsedWords, *, serves: bool
 ) -> tuple[str, Target] | None:
     """Return the path of a section's statistics page, and the target of the route for it.
 
@@ -189,7 +203,7 @@ def stats_page_of(
             case other if other != ("enable",):
                 continue  # Any other line stays unused, and so gets its note elsewhere.
         # The line counts as converted only for this section, which `lines` identifies.
-        used_lines.mark(line, at=lines)
+        used.take(line, r"^stats (?:enable|(?:auth|uri) \S+|(?:admin|realm) .+)", at=lines)
     source_line = stats[0].place
     uri_line = last_line(stats, "stats", "uri")
     if serves and uri_line and path not in (uri_line.words[-1], DEFAULT_STATS_URI):

@@ -7,7 +7,6 @@ options of `bind` that are not converted.
 import os
 import re
 from collections.abc import Iterator, Sequence
-from itertools import pairwise
 from pathlib import Path
 from typing import Final
 
@@ -26,13 +25,15 @@ from meshlb.foreign_config.haproxy.keywords import (
     BIND_WITH_VALUE,
     NO_TLS_ADVICE,
     advice_for,
+    is_valid_value,
 )
 from meshlb.foreign_config.haproxy.limits import StickTables
 from meshlb.foreign_config.haproxy.strict_sni import BindCertificate, hosts_without_certificate
 from meshlb.foreign_config.haproxy.syntax import Line, Section, split_words
 from meshlb.foreign_config.haproxy.users import UserLists
-from meshlb.foreign_config.notes import NO_HTTP3_ADVICE, ROUTE_LOST, UsedLines
+from meshlb.foreign_config.notes import NO_HTTP3_ADVICE, ROUTE_LOST
 from meshlb.foreign_config.source import UnreadableError, read_text
+from meshlb.foreign_config.words import UsedWords
 from meshlb.model import Address
 
 _FAMILY_PREFIX: Final = re.compile(r"(?:stream\+)?(?:ipv[46]|tcp[46]?)@")
@@ -69,20 +70,20 @@ class GlobalState:
             uses.
         resolvers: the name servers of each `resolvers` section.
         global_lines: the lines of all `global` sections.
-        used_lines: the lines that have been converted. Several sections can inherit one rule, so a
-            rule is marked for one section, which is identified by its list of lines.
+        used: the words that have been converted. Several sections can inherit one rule, so a rule
+            is taken for one section, which is identified by its list of lines.
     """
 
     def __init__(self, directory: Path, sections: Sequence[Section] = ()) -> None:
         """Read what `sections` have in common; relative file names refer to `directory`."""
-        self.used_lines = UsedLines()
+        self.used = UsedWords()
         self.chroot = ""
         self.crt_base = self.ca_base = directory
         self.verifies_servers = True
         self.default_bind_options: list[str] = []
         self.max_head_bytes = self.maxconn = 0
         self.stick_tables = StickTables((section.name, section.lines) for section in sections)
-        self.user_lists = UserLists(sections)
+        self.user_lists = UserLists(sections, self.used)
         self.crt_store: dict[str, tuple[str, str]] = {}
         self.resolvers: dict[str, list[str]] = {}
         self.global_lines = [
@@ -104,7 +105,11 @@ class GlobalState:
 
     def _read_global_line(self, line: Line) -> None:
         match line.words:
-            case ("ssl-server-verify", verify, *_):
+            case ("ssl-default-bind-options", *options):
+                self.default_bind_options += options
+                self.used.take_all(line)  # `BindReader` accounts for each option.
+                return
+            case ("ssl-server-verify", "none" | "required" as verify, *_):
                 self.verifies_servers = verify != "none"
             case ("chroot", folder, *_):
                 self.chroot = folder.rstrip("/")
@@ -112,28 +117,26 @@ class GlobalState:
                 self.crt_base /= folder
             case ("ca-base", folder, *_):
                 self.ca_base /= folder
-            case ("ssl-default-bind-options", *options):
-                self.default_bind_options += options
-            case ("maxconn", limit, *_):
-                self.maxconn = parse_number(limit) or 0
-            case ("tune.bufsize", size, *_):
-                self.max_head_bytes = parse_number(size) or 0
+            case ("maxconn", text, *_) if (limit := parse_number(text)) is not None:
+                self.maxconn = limit
+            case ("tune.bufsize", text, *_) if size := parse_number(text):
+                self.max_head_bytes = size
             case _:
                 return
-        self.used_lines.mark(line)
+        self.used.take(line, r"^\S+ \S+")
 
     def _read_crt_store(self, store: Section) -> None:
         """Record the certificate and key files that the `load` lines of a `crt-store` name."""
         crt_base = self.crt_base
         key_base = self.crt_base
         for line in store.lines:
-            match line.words:
-                case ("crt-base", folder, *_):
+            match self.used.take(line, r"^(?:crt|key)-base \S+|^load(?: (?:alias|crt|key) \S+)+"):
+                case ("crt-base", folder):
                     crt_base /= folder
-                case ("key-base", folder, *_):
+                case ("key-base", folder):
                     key_base /= folder
                 case ("load", *words):
-                    arguments = dict(pairwise(words))
+                    arguments = dict(zip(words[::2], words[1::2], strict=True))
                     cert = arguments.get("crt", "")
                     key = key_base / arguments["key"] if "key" in arguments else crt_base / cert
                     name = arguments.get("alias", cert)
@@ -200,7 +203,14 @@ class BindReader:
         certificates: list[BindCertificate] = []
         for word in words:
             value = next(words, "") if word in BIND_WITH_VALUE else ""
-            if word in ("crt", "default-crt"):
+            if not is_valid_value(word, value) and word in ("alpn", "npn"):
+                self._notes.add(line.place, f"{word} {value}", "meshlb negotiates only HTTP")
+                options[word] = value
+            elif not is_valid_value(word, value):
+                options[f"{word} {value}"] = ""  # This closes the listener, as an unknown option.
+            elif word in ("crt", "default-crt", "crt-list") and not has_tls:
+                self._notes.add(line.place, f"{word} {value}", NO_TLS_ADVICE)
+            elif word in ("crt", "default-crt"):
                 certificates += map(BindCertificate, self._add_certificates(line, listener, value))
             elif word == "crt-list":
                 certificates += self._read_crt_list(line, listener, value)
@@ -220,6 +230,9 @@ class BindReader:
         protocols = ",".join(options.pop(name, "") for name in ("alpn", "npn", "proto"))
         if "h2" in protocols.split(",") and self._is_http:
             listener.options["http2"] = True
+        if not self._is_http and has_tls and protocols.strip(","):
+            advice = "a TCP listener negotiates no protocol, so clients use their default one"
+            self._notes.add(line.place, f"alpn {protocols.strip(',')}", advice)
         if options.pop("accept-proxy", None) is not None:
             listener.expect_proxy_header()
         if (limit := parse_number(options.pop("maxconn", ""))) is not None and limit > 0:

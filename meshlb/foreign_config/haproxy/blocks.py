@@ -19,24 +19,13 @@ from meshlb.foreign_config.haproxy.syntax import (
     UNREADABLE_RULE,
     VARIABLE,
     Line,
-    expand_variables,
     split_words,
+    unset_variables_in,
 )
 from meshlb.foreign_config.notes import Notes
 from meshlb.foreign_config.source import SourceLine
 from meshlb.records import dataclass
 
-_ADDRESS_INDEXES: Final = {
-    "bind": 1,
-    "nameserver": 2,
-    "server": 2,
-    "server-template": 3,
-    "source": 1,
-}
-"""The position of the address in each kind of line, where variables need no quotes."""
-
-_BRACED_VARIABLE: Final = re.compile(rf"(?=\$\{{){VARIABLE.pattern}", re.ASCII)
-"""Matches only the variables that are written with braces, such as `${NAME}`."""
 _PREDICATE: Final = re.compile(r"\w+(?:\([^)]*\))?")
 """Matches one predicate of a condition, such as `defined(TLS)`, or a number."""
 _REDUCTIONS: Final = (
@@ -111,12 +100,6 @@ def active_lines_of(
             continue  # The other directives, such as `.warning`, only print a message.
         elif all(block.is_active for block in blocks):
             _set_variables(words, variables)
-            if (address_index := _ADDRESS_INDEXES.get(words[0], len(words))) < len(words):
-                words[address_index] = expand_variables(words[address_index], variables)
-            # Elsewhere, `${NAME}` is usually a placeholder that another tool fills in first.
-            expanded_words = tuple(
-                [expand_variables(word, variables, _BRACED_VARIABLE) for word in words]
-            )
             # An `accept` that has no effect has no advice, and needs no marker.
             admits = action_of(line) in ("allow", "accept") and advice_on(line)
             if admits and any(block.is_guess for block in blocks):
@@ -124,7 +107,7 @@ def active_lines_of(
                 yield Line(
                     line.place, (UNREADABLE_RULE, " ".join(words[:2]), _GUESSED_BRANCH_ADVICE)
                 )
-            yield Line(line.place, expanded_words, comment)
+            yield Line(line.place, line.words, comment)
         else:
             _note_left_out(blocks, notes)
             if words[0] in SECTION_KINDS:
@@ -150,8 +133,10 @@ def _apply_directive(
         return
 
     block = blocks[-1]
-    # The variables that are still in the words are unset, so they stand for their default, or "".
-    condition = VARIABLE.sub(lambda match: match["default"] or "", " ".join(line.words[1:]))
+    # An unset variable stands for an empty text.
+    condition = " ".join(
+        VARIABLE.sub("", word) if unset_variables_in([word]) else word for word in line.words[1:]
+    )
     block.is_active = not block.was_active and (
         kind == ".else" or evaluate_condition(condition, variables)
     )
@@ -182,6 +167,9 @@ def _note_left_out(blocks: Sequence[_Block], notes: Notes) -> None:
 
 def _set_variables(words: Sequence[str], variables: dict[str, str]) -> None:
     match words:
+        case ("setenv" | "presetenv", name, value, *_) if unset_variables_in([value]):
+            if words[0] == "setenv":
+                variables.pop(name, None)  # Its value is not known either.
         case ("setenv", name, value, *_):
             variables[name] = value
         case ("presetenv", name, value, *_):

@@ -15,6 +15,8 @@ from meshlb.foreign_config.draft import Options, PoolDraft, is_valid_option, par
 from meshlb.foreign_config.haproxy.syntax import Line, last_line, word_after
 from meshlb.foreign_config.notes import Notes
 from meshlb.foreign_config.routing.expressions import regex_matches_value
+from meshlb.foreign_config.words import UsedWords
+from meshlb.model import Address
 from meshlb.records import dataclass
 
 _IGNORED_EXPECT_ADVICE: Final = (
@@ -27,6 +29,16 @@ _OTHER_ADDRESS_ADVICE: Final = (
     "meshlb probes the address of the backend itself, so a backend that fails the old check "
     "still gets clients"
 )
+
+_CHECK_SHAPE: Final = (
+    r"^option (?:httpchk(?: \S+){0,3}|redis-check|smtpchk(?: \S+ \S+)?|ssl-hello-chk"
+    r"|mysql-check(?: user \S+(?: post-41)?)?)"
+    r"|^\w+-check (?:comment \S+|connect(?: (?:addr \S+|default|linger|port \d+|send-proxy|ssl))*"
+    r"|expect(?: (?:comment|min-recv|on-error|on-success|status-code) \S+)*(?: !)? \S+ \S+"
+    r"|(?<=http-check )send(?: (?:(?:body|uri)(?:-lf)? \S+|hdr \S+ \S+|meth \S+|ver HTTP/1\.[01]))*"
+    r"|send\S* \S+)(?: comment \S+)?"
+)
+"""The words of the lines for checks that are converted, or get a note of their own."""
 
 _STEP_OPTIONS: Final = {
     "send": "send",
@@ -55,45 +67,53 @@ class ServerCheck:
 
     Attributes:
         params: its parameters by name.
-        port: the port of its address.
+        address: its address; None if it stands for the servers in DNS SRV records.
         options: the options of its meshlb backend, or of the pool if the line stands for several
             backends.
     """
 
     params: Mapping[str, str]
-    port: int
+    address: Address | None
     options: Options
 
-    def health_options(
-        self, port: int | None, *, uses_tls: bool, connect_words: Sequence[str]
-    ) -> Options:
+    @property
+    def port(self) -> int:
+        """The port of its address; 0 if that is not known."""
+        return self.address.port if self.address else 0
+
+    def is_checked_elsewhere(self, connect_words: Sequence[str]) -> bool:
+        """Return whether its check goes to another host."""
+        host = word_after(connect_words, "addr") or self.params.get("addr")
+        return host not in (None, self.address and self.address.host)
+
+    def health_options(self, connect_words: Sequence[str], *, sends_hello: bool) -> Options:
         """Return the `health` options by which a check's connection differs from a request's.
 
-        `port` and `uses_tls` are the settings of the section for all its checks, and
-        `connect_words` is its `connect` rule, if it has one.
+        `connect_words` is the section's `connect` rule, if it has one. `sends_hello` stands for
+        `option ssl-hello-chk`.
         """
-        port = port or parse_number(self.params.get("port", "")) or self.port
-        # A check inherits the server's `ssl` only if it goes to the same address and port.
-        inherits_tls = self.params.keys().isdisjoint(("addr", "no-check-ssl", "port"))
-        uses_tls |= "check-ssl" in self.params or ("ssl" in self.params and inherits_tls)
+        ports = (word_after(connect_words, "port"), self.params.get("port", ""))
+        port = next(filter(None, map(parse_number, ports)), self.port)
+        uses_tls = sends_hello or "ssl" in connect_words
+        sends_header = "send-proxy" in connect_words
+        for_clients = proxy_header_version(self.params)
+        # A `connect` rule without `default` ignores how the server itself is reached.
+        if not connect_words or "default" in connect_words:
+            # A check inherits TLS and the PROXY header only without its own address and port.
+            inherits = self.params.keys().isdisjoint(("addr", "port"))
+            inherits_tls = inherits and "no-check-ssl" not in self.params
+            uses_tls |= "check-ssl" in self.params or ("ssl" in self.params and inherits_tls)
+            sends_header |= "check-send-proxy" in self.params or (inherits and bool(for_clients))
+
         differences: Options = {} if port == self.port else {"port": port}
         if uses_tls != ("ssl" in self.params):
             differences["scheme"] = "https" if uses_tls else "http"
-
-        for_clients = proxy_header_version(self.params)
-        if not self._sends_proxy_header(connect_words):
+        if not sends_header:
             if for_clients and port:
                 differences["port"] = port  # A probe with a stated port has no header.
         elif "port" in differences or not for_clients:
             differences["proxy_protocol"] = for_clients or "v1"
         return differences
-
-    def _sends_proxy_header(self, connect_words: Sequence[str]) -> bool:
-        """Return whether HAProxy begins this check with a PROXY header."""
-        if connect_words and "default" not in connect_words:
-            return "send-proxy" in connect_words  # Such a rule ignores the server's parameters.
-        inherits = proxy_header_version(self.params) is not None and "port" not in self.params
-        return inherits or "check-send-proxy" in self.params
 
 
 def proxy_header_version(params: Mapping[str, str]) -> str | None:
@@ -121,10 +141,11 @@ def _is_check_rule(line: Line) -> bool:
     )
 
 
-def is_read_by_checks(line: Line) -> bool:
-    """Return whether `read_checks` converts a line, or notes it, if any server is checked."""
-    kinds = ("httpchk", "mysql-check", "redis-check", "smtpchk", "ssl-hello-chk")
-    return _is_check_rule(line) or (_is_check_type(line) and line.first_argument in kinds)
+def take_check_words(lines: Iterable[Line], used: UsedWords) -> None:
+    """Take the words that `read_checks` converts, or adds a note on, if any server is checked."""
+    for line in lines:
+        if _is_check_rule(line) or re.match(_CHECK_SHAPE, line.text):
+            used.take(line, _CHECK_SHAPE)
 
 
 def read_checks(
@@ -143,14 +164,12 @@ def read_checks(
     rule_keyword = {"httpchk": "http-check", "tcp-check": "tcp-check"}.get(kind)
     connect = None if rule_keyword is None else last_line(lines, rule_keyword, "connect")
     connect_words = () if connect is None else connect.words
-    if any("addr" in server.params for server in servers):
+    if any(server.is_checked_elsewhere(connect_words) for server in servers):
         notes.add(check_line.place, f"{check_line.text} at another address", _OTHER_ADDRESS_ADVICE)
         return
 
-    uses_tls = "ssl" in connect_words or kind == "ssl-hello-chk"
-    port = parse_number(word_after(connect_words, "port"))
     by_server = [
-        (server, server.health_options(port, uses_tls=uses_tls, connect_words=connect_words))
+        (server, server.health_options(connect_words, sends_hello=kind == "ssl-hello-chk"))
         for server in servers
     ]
     _place_health_options(by_server, pool)

@@ -24,9 +24,8 @@ from typing import Final
 from meshlb.core.expressions import ExpressionError
 from meshlb.core.protocols.http.path_patterns import is_pattern
 from meshlb.foreign_config.draft import is_valid_option, parse_number
-from meshlb.foreign_config.haproxy.syntax import Line, read_patterns, unset_variables_in
+from meshlb.foreign_config.haproxy.syntax import Line, read_patterns, unresolved_advice
 from meshlb.foreign_config.haproxy.users import UserLists
-from meshlb.foreign_config.notes import unset_variables_advice
 from meshlb.foreign_config.routing.client_certificates import (
     FIELD_BY_HAPROXY_SAMPLE,
     HAS_CERTIFICATE,
@@ -240,8 +239,7 @@ def acls_of(lines: Sequence[Line]) -> Acls:
 def tests_in(lines: Iterable[Line], acls: Acls) -> Iterator[Sequence[str]]:
     """Yield the words of each test in the conditions of `lines`, from braces or a named ACL."""
     for line in lines:
-        if_index = next((n for n, word in enumerate(line.words) if word in ("if", "unless")), None)
-        condition_words = iter(() if if_index is None else line.words[if_index + 1 :])
+        condition_words = iter(line.condition_words[1:])
         for word in condition_words:
             name = word.lstrip("!")
             if name == "{":
@@ -308,8 +306,8 @@ def _term_conditions(
 def _test_condition(words: Sequence[str], context: ConditionContext) -> Condition:
     """Return the condition of one test, such as `hdr(host) -i shop.example` or `ssl_fc`."""
     test_text = " ".join(words)
-    if unset_names := unset_variables_in(words):
-        return unknown(test_text, context, unset_variables_advice("HAProxy", *unset_names))
+    if advice := unresolved_advice(words):
+        return unknown(test_text, context, advice)
     if context.edited_tests_regex and re.search(
         context.edited_tests_regex, test_text, re.IGNORECASE
     ):
@@ -407,7 +405,8 @@ def _try_convert_test(words: Sequence[str], context: ConditionContext) -> Condit
     ]
     if arguments.files and not values:
         return NEVER  # An empty list of patterns matches nothing.
-    if words[0] == "dst_port" and values and all(value.isdigit() for value in values):
+    is_integer_test = not converters and arguments.match_method in ("", "int")
+    if sample == "dst_port" and is_integer_test and values and all(map(str.isdigit, values)):
         return ALWAYS if str(context.port) in (value.lstrip("0") for value in values) else NEVER
     if sample.startswith(("ssl_c_verify", "ssl_fc_sni")) and not context.has_tls:
         return NEVER  # Without TLS there is no such sample, and a missing sample matches nothing.
@@ -417,7 +416,7 @@ def _try_convert_test(words: Sequence[str], context: ConditionContext) -> Condit
         return _certificate_condition(words[0].lower(), arguments)
     if sample == "src":
         return _src_condition(arguments) if context.src_is_client and not converters else None
-    if sample == "status" and (statuses := parse_statuses(values)):
+    if sample == "status" and is_integer_test and (statuses := parse_statuses(values)):
         # Routes cannot test this; it serves the edits of response headers (`statuses_in`).
         return one_of([Criterion("status", statuses)])
     if sample == "method":
@@ -632,7 +631,7 @@ def _certificate_condition(sample: str, arguments: AclArguments) -> Condition | 
             else None
         )
     if sample == "ssl_c_verify":  # Clients with an invalid certificate cannot connect.
-        return ALWAYS if values == ["0"] else None
+        return ALWAYS if values == ["0"] and arguments.match_method in ("", "int") else None
     compare = {
         "": certificate_field_equals,
         "str": certificate_field_equals,

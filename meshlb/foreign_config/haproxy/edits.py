@@ -15,7 +15,12 @@ from meshlb.foreign_config.haproxy.conditions import (
     ConditionContext,
     statuses_in,
 )
-from meshlb.foreign_config.haproxy.fields import header_edit_of, path_rewrite_of
+from meshlb.foreign_config.haproxy.fields import (
+    HEADER_EDIT_SHAPE,
+    PATH_REWRITE_SHAPE,
+    header_edit_of,
+    path_rewrite_of,
+)
 from meshlb.foreign_config.haproxy.rule_conditions import (
     UNROUTABLE,
     ProxySection,
@@ -28,7 +33,7 @@ from meshlb.foreign_config.haproxy.rules import (
 )
 from meshlb.foreign_config.haproxy.syntax import (
     Line,
-    unset_variables_in_action,
+    unset_variables_in,
 )
 from meshlb.foreign_config.routing import header_fields
 from meshlb.foreign_config.routing.criteria import (
@@ -118,7 +123,7 @@ class ListenerEdits:
         Where it depends on who the client is, fail closed: it may have led those clients to an
         error page.
         """
-        self.global_state.used_lines.mark(line, at=section.lines)
+        self.global_state.used.take(line, PATH_REWRITE_SHAPE, at=section.lines)
         for case in self.conditions.of(line, section):
             if access.looks_like_access_control("", case):
                 self.fail_closed(
@@ -154,7 +159,7 @@ class ListenerEdits:
             *backend_rewrites,
         ):
             target = Target(backend.name, title=line.text, place=line.place)
-            self.global_state.used_lines.mark(line, at=section.lines)
+            self.global_state.used.take(line, PATH_REWRITE_SHAPE, at=section.lines)
             conversions = _rewrite_options(line)
             if conversions and follows_rewrite:
                 self.draft.notes.add_for_line(
@@ -251,9 +256,9 @@ class ListenerEdits:
         edit = self.header_edit(line, section)
         if edit is None:
             return
-        # A rule is marked for this section alone, any other line for all sections that inherit it.
-        self.global_state.used_lines.mark(
-            line, at=section.lines if access.rule_phase_of(line) else None
+        # A rule is taken for this section alone, any other line for all sections that inherit it.
+        self.global_state.used.take(
+            line, HEADER_EDIT_SHAPE, at=section.lines if access.rule_phase_of(line) else None
         )
         if not edit or not (condition := self.conditions.of(line, section)):
             return  # meshlb needs no such edit, or the condition never holds.
@@ -299,30 +304,26 @@ class ListenerEdits:
             hints = [criterion.value for criterion in unknown if criterion.option == "unknown"]
             verb = "remove" if action.startswith("remove") else "set"
             advice = [*hints, f"{verb} the header in `headers` of the routes that need it"][0]
-            self.draft.notes.add_for_line(
-                line, advice, exposes=self._leaves_client_value(action, name, section)
-            )
-            return
-        self.draft.notes.add_for_line(
-            line, advice, exposes=advice == header_fields.FORGEABLE_HEADERS_ADVICE
-        )
+            if _protects_header(action, name):
+                # Without the edit, applications would trust the value that a client has sent.
+                is_removed = header_fields.edit(options, "remove_request", name)
+                advice += "; the client's own value is now always removed"
+                advice = advice if is_removed else header_fields.FORGEABLE_HEADERS_ADVICE
+        if advice == header_fields.FORGEABLE_HEADERS_ADVICE:
+            self.conditions.close_section(line, section, advice)
+        else:
+            self.draft.notes.add_for_line(line, advice)
 
-    def _leaves_client_value(self, action: str, name: str, section: ProxySection) -> bool:
-        """Return whether, without this edit, applications may trust a value that a client sent."""
-        name = name.lower()
-        # For this test, a header is one that applications trust if `add-header` would replace it.
-        is_trusted = header_fields.replaces_values("add_request", name)
-        overwrites = ("set_request", "remove_request")
-        if action not in overwrites or not is_trusted or "forwarded" in name.split("-")[:2]:
-            return False
-        return not any(
-            (edit := header_edit_of(rule, self.context))
-            and edit[0] in overwrites
-            and edit[1].lower() == name
-            and self.conditions.of(rule, owner) == ALWAYS
-            for owner in (self.frontend, section)
-            for rule in owner.rules
-        )
+
+def _protects_header(action: str, name: str) -> bool:
+    """Return whether an edit keeps a client's value out of a header that applications may trust."""
+    # For this test, a header is one that applications trust if `add-header` would replace it.
+    return (
+        action in ("set_request", "remove_request")
+        and header_fields.replaces_values("add_request", name)
+        and name.lower() not in header_fields.SET_BY_MESHLB
+        and "forwarded" not in name.lower().split("-")[:2]
+    )
 
 
 def _rewrite_options(line: Line) -> list[tuple[Condition, Options]]:
@@ -330,7 +331,7 @@ def _rewrite_options(line: Line) -> list[tuple[Condition, Options]]:
 
     Each item is a pair: the condition for the paths that are rewritten, and the options.
     """
-    if unset_variables_in_action(line):
+    if unset_variables_in(line.action_words):
         return []
     pattern, replacement = path_rewrite_of(line) or ("", "")
     if stripped := prefixes_to_strip(pattern, replacement):

@@ -10,7 +10,7 @@ from typing import Final
 
 from meshlb.core.protocols.http.placeholders import CLIENT, HOST, REQUEST_ID, USER
 from meshlb.foreign_config.haproxy.conditions import ConditionContext
-from meshlb.foreign_config.haproxy.syntax import Line, unset_variables_in_action
+from meshlb.foreign_config.haproxy.syntax import CONDITION, Line, unset_variables_in
 from meshlb.foreign_config.routing.client_certificates import FIELD_BY_HAPROXY_SAMPLE
 
 PLACEHOLDER_EXPRESSIONS: Final = {
@@ -20,6 +20,14 @@ PLACEHOLDER_EXPRESSIONS: Final = {
     REQUEST_ID: re.compile(r"%\[(?:unique-id|uuid(?:\(4?\))?)\]|%ID\b"),
 }
 """HAProxy's expressions that correspond to each of meshlb's placeholders, such as `{client}`."""
+
+HEADER_EDIT_SHAPE: Final = (
+    r"^(?:http-\S+ (?:(?:set|add)-header \S+ \S+|del-header \S+(?: -m \S+)?)|reqi?rep \S+ \S+"
+    rf"|r(?:eq|sp)(?:add \S+|i?del [^:\s]+(?::[^\w\s]*)?)){CONDITION}"
+    r"|^(?:option forwardfor header|unique-id-header) \S+"
+)
+PATH_REWRITE_SHAPE: Final = rf"^(?:http-request (?:set-\S+|\S+ \S+)|reqi?rep \S+) \S+{CONDITION}"
+"""The words that `header_edit_of` and `path_rewrite_of` read, with the rule's condition."""
 
 _HEADER_ACTIONS: Final = {"set-header": "set", "add-header": "add", "del-header": "remove"}
 """The first half of the name of meshlb's action, such as `set_request`, for each of HAProxy's."""
@@ -88,7 +96,7 @@ def header_edit_of(
         case _:
             return None
 
-    if unset_variables_in_action(line):
+    if unset_variables_in(line.action_words):
         # The line uses an unset environment variable, and already has a note. It was kept only
         # because later rules see its result.
         return ()

@@ -23,10 +23,17 @@ from meshlb.foreign_config.haproxy.logs import log_options
 from meshlb.foreign_config.haproxy.routes import NO_ROUTES_ADVICE, ListenerRoutes
 from meshlb.foreign_config.haproxy.rule_conditions import ProxySection
 from meshlb.foreign_config.haproxy.rules import Target
-from meshlb.foreign_config.haproxy.syntax import Line, Section, last_line, timeout_of
-from meshlb.foreign_config.notes import NOT_STICKY, ROUTE_LOST, UsedLines
+from meshlb.foreign_config.haproxy.syntax import (
+    COMPRESSION_SHAPE,
+    Line,
+    Section,
+    last_line,
+    timeout_of,
+)
+from meshlb.foreign_config.notes import NOT_STICKY, ROUTE_LOST
 from meshlb.foreign_config.routing.criteria import Case, TooManyCasesError, to_route_options
 from meshlb.foreign_config.source import UnreadableError
+from meshlb.foreign_config.words import UsedWords
 
 _ONLY_BY_SNI_ADVICE: Final = (
     "a TCP listener can choose the pool only by the server name of TLS; left out"
@@ -54,7 +61,7 @@ def add_listeners(
     """
     is_http = frontend.is_http
     binds = [line for line in section.lines if line.words[0] == "bind"]
-    global_state.used_lines.mark(*binds)
+    global_state.used.take_all(*binds)  # `BindReader` accounts for each option.
     addresses = list(addresses_of(binds, draft))
     reader = BindReader(draft, global_state, is_http=is_http)
     for line, address in addresses:
@@ -69,7 +76,7 @@ def add_listeners(
             listener.options["max_head"] = global_state.max_head_bytes
         if global_state.maxconn:
             listener.options["max_connections"] = global_state.maxconn
-        _read_settings(frontend, listener, global_state.used_lines, is_http=is_http)
+        _read_settings(frontend, listener, global_state.used, is_http=is_http)
         listener.options |= log_options(frontend.lines, global_state.global_lines, draft.notes)
         reader.read(line, listener)
 
@@ -149,7 +156,7 @@ def _tunnel_idle_s(backend: ProxySection, client_s: float | None) -> float:
 
 
 def _read_settings(
-    frontend: ProxySection, listener: ListenerDraft, used_lines: UsedLines, *, is_http: bool
+    frontend: ProxySection, listener: ListenerDraft, used: UsedWords, *, is_http: bool
 ) -> None:
     """Copy the frontend's error pages, time-outs and other simple settings to the listener."""
     if is_http and (pages := error_pages_of(frontend.lines)):
@@ -162,17 +169,18 @@ def _read_settings(
     for line in frontend.lines:
         match line.words:
             case ("maxconn", text, *_):
+                used.take(line, r"^maxconn \d{1,9}")
                 if max_connections := parse_number(text):
                     listener.options["max_connections"] = max_connections
             case ("compression", "algo" | "algo-res", *_) if is_http:
+                used.take(line, rf"^\S+ \S+ {COMPRESSION_SHAPE}")
                 listener.options["compress"] = True
             case ("filter", "opentelemetry" | "opentracing", *_) if is_http:
+                used.take_all(line)  # `keywords` has a note for it.
                 listener.options["tracing"] = {}
             case ("tcp-request", "connection", "expect-proxy", "layer4"):
+                used.take_all(line)
                 listener.expect_proxy_header()
-            case _:
-                continue
-        used_lines.mark(line)
 
 
 def _condition_context_of(

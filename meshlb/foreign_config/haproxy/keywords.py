@@ -12,6 +12,7 @@ from collections.abc import Mapping
 from typing import Final
 
 from meshlb.foreign_config import defaults
+from meshlb.foreign_config.haproxy.syntax import TIME
 from meshlb.foreign_config.no_effect import has_no_effect
 from meshlb.foreign_config.notes import (
     CIPHERS_ADVICE,
@@ -74,6 +75,18 @@ _OTHERS_WITH_VALUE: Final = """
     ssl-min-ver tcp-md5sig verify verifyhost weight
 """
 """The other options of `bind` and `server` that take a value."""
+
+_VALUE_SHAPES: Final = advice_table(
+    {
+        "fall maxconn port rise weight": r"\d{1,9}",
+        "inter slowstart": TIME,
+        "alpn npn": r"(?:(?:h2|h3|http/1\.[01])(?:,|$))+",
+        "proto": "h1|h2",
+        "ssl-min-ver": r"SSLv3|TLSv1\.[0-3]",
+        "verify": "none|optional|required",
+    }
+)
+"""The values that are converted, for the options of `bind` and `server` that take no free text."""
 
 PROXY_KEYWORDS: Final = advice_table(
     {
@@ -263,6 +276,12 @@ UNCONVERTED_SECTIONS: Final = {
     "program": "have the service manager start the program",
 }
 """The advice for sections that do something for clients, and to which no other section refers."""
+
+
+def is_valid_value(option: str, value: str) -> bool:
+    """Return whether the value of an option of `bind` or `server` can be converted."""
+    is_flag = option not in _OTHERS_WITH_VALUE.split()
+    return is_flag or re.fullmatch(_VALUE_SHAPES.get(option, ".+"), value) is not None
 
 
 def advice_for(table: Mapping[str, str], keyword: str, text: str) -> str:

@@ -1,8 +1,8 @@
 """Converts the servers of a `backend` or `listen` section into a pool.
 
 `add_pool` is the entry point. It reads `server`, `cookie`, `stick`, `balance`, health checks and
-server time-outs. Lines and server parameters are marked when they are converted; the others may get
-a note for the user. The pool's `old_proxy` describes HAProxy's cookie or hash, so that existing
+server time-outs. Words and server parameters that are not converted get a note for
+the user. The pool's `old_proxy` describes HAProxy's cookie or hash, so that existing
 clients keep their backends after the migration.
 
 HAProxy's server is meshlb's backend. A server's `params` are the options after its address, by
@@ -14,6 +14,7 @@ import re
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import field
+from functools import partial
 from itertools import pairwise
 from pathlib import Path
 from typing import Any, Final
@@ -29,6 +30,7 @@ from meshlb.foreign_config.defaults import UNCHECKED_SERVER_ADVICE
 from meshlb.foreign_config.draft import (
     HASHED_TTL_S,
     Draft,
+    LostRule,
     Options,
     PoolDraft,
     cookie_domain,
@@ -38,14 +40,20 @@ from meshlb.foreign_config.draft import (
 from meshlb.foreign_config.haproxy.binds import GlobalState
 from meshlb.foreign_config.haproxy.checks import (
     ServerCheck,
-    is_read_by_checks,
     proxy_header_version,
     read_checks,
+    take_check_words,
 )
-from meshlb.foreign_config.haproxy.keywords import SERVER_OPTIONS, SERVER_WITH_VALUE, advice_for
+from meshlb.foreign_config.haproxy.keywords import (
+    SERVER_OPTIONS,
+    SERVER_WITH_VALUE,
+    advice_for,
+    is_valid_value,
+)
 from meshlb.foreign_config.haproxy.old_proxy import set_old_proxy
 from meshlb.foreign_config.haproxy.samples import AssignedValues, keys_of, values_assigned_by
 from meshlb.foreign_config.haproxy.syntax import (
+    TIME,
     Line,
     Section,
     last_line,
@@ -85,6 +93,24 @@ _SHUTDOWN_PARAMS: Final = {
 }
 """For each server parameter that closes connections: its action, and the pool's option for it."""
 
+_CONVERTED_PARAMS: Final = """
+    addr alpn backup ca-file check check-send-proxy check-ssl cookie crl-file crt enabled fall
+    force-tlsv13 inter maxconn non-stick npn on-marked-down on-marked-up port proto rise send-proxy
+    send-proxy-v2 send-proxy-v2-ssl send-proxy-v2-ssl-cn slowstart sni ssl ssl-min-ver verify
+    verifyhost weight
+"""
+"""The server parameters that are converted. Any other one gets a note, unless it has no effect."""
+
+_COOKIE_SHAPE: Final = (
+    r"\S+(?: (?:dynamic|httponly|indirect|insert|nocache|postonly|prefix|preserve|rewrite|secure"
+    rf"|(?:attr|domain) \S+|max(?:idle|life) {TIME}))*"
+)
+_BALANCE_SHAPE: Final = (
+    r"uri(?: (?:path-only|whole|(?:depth|len) \d+))*|url_param \S+(?: check_post(?: \d+)?)?"
+    r"|hash \S+|hdr\S+ use_domain_only|\S+"
+)
+"""The arguments of `cookie` and `balance` that are converted, or get a note of their own."""
+
 _OPPOSITE_PARAMS: Final = {"disabled": "enabled", "enabled": "disabled", "stick": "non-stick"}
 """The server parameter that each of these cancels; the others do so with the prefix `no-`."""
 
@@ -110,11 +136,10 @@ def add_pool(
     that each of its frontends sets.
     """
     pool = draft.add_pool(section.place, section.name, f"{section.kind} {section.name}")
-    reader = _PoolReader(draft.notes, pool, lines, global_state, frontend_values)
+    reader = _PoolReader(draft, draft.notes, pool, lines, global_state, frontend_values)
     reader.read_servers()
     reader.read_stickiness(section.name)
     reader.read_health()
-    reader.note_unused()
     return pool
 
 
@@ -151,6 +176,7 @@ class _PoolReader:
         checked_servers: the servers that have `check`.
     """
 
+    draft: Draft
     notes: Notes
     pool: PoolDraft
     lines: Sequence[Line]
@@ -162,22 +188,12 @@ class _PoolReader:
     """A pair for each backend: HAProxy's parameters, with the server's name under the key "", and
     the backend's options in meshlb.
     """
-    pending_notes: list[tuple[str, Line, str]] = field(default_factory=list)
-    """The (parameter, line, advice) of each note that is due unless the parameter is converted."""
-    converted_params: set[str] = field(default_factory=set)
-    """The names of the server parameters that have been converted."""
     first_values: dict[str, object] = field(default_factory=dict)
     """The first server's value of each parameter for which a pool has only one value."""
 
-    def note_unused(self) -> None:
-        """Add the notes on server parameters that nothing has converted."""
-        for param, line, advice in self.pending_notes:
-            if param not in self.converted_params:
-                self.notes.add(line.place, f"{param} of a server", advice)
-
-    def _use_last_line(self, *words: str) -> Line | None:
-        """Return the last line that begins with `words`, if any, and mark it as used."""
-        return use_last_line(self.global_state.used_lines, self.lines, *words)
+    def _use_last_line(self, keywords: str, arguments: str = "") -> Line | None:
+        """Return the last line that begins with `keywords`, if any; see `use_last_line`."""
+        return use_last_line(self.global_state.used, self.lines, keywords, arguments)
 
     # Servers -------------------------------------------------------------------------------
 
@@ -203,9 +219,9 @@ class _PoolReader:
                 )
             else:
                 continue
-            self.global_state.used_lines.mark(line)
+            self.global_state.used.take_all(line)  # `_read_parameters` accounts for each one.
 
-        self.converted_params.update(_SHUTDOWN_PARAMS)
+        self._read_proxy_tlvs(servers)
         self._read_shutdown_params(servers)
         verified_lines = [line for line, params in servers if self._verifies(params)]
         if 0 < len(verified_lines) < sum("ssl" in params for _, params in servers):
@@ -228,7 +244,6 @@ class _PoolReader:
                 )
                 self.notes.add_for_line(line, f"{advice}; left out")
         self._move_proxy_protocol_to_pool()
-        self._read_proxy_tlvs(servers)
         if (seconds := timeout_of(self.lines, "connect")) is not None:
             self.pool.options["connect_timeout"] = seconds
         if (seconds := timeout_of(self.lines, "server")) is not None:
@@ -262,11 +277,14 @@ class _PoolReader:
         if tlvs := [tlv.value for tlv in ProxyTlv if tlv.value in by_server[0]]:
             self.pool.options["proxy_tlvs"] = tlvs
         if len(tlvs) == len(by_server[0]):
-            self.converted_params.add("proxy-v2-options")
+            for _, params in servers:
+                params.pop("proxy-v2-options", None)
 
     def _read_server(self, line: Line, params: dict[str, str]) -> None:
         """Add the backend for one `server` line, or else a note on why it is left out."""
         _, name, address_text = line.words[:3]
+        # HAProxy ignores a path after the port.
+        address_text = re.sub(r"^([^/]+:\d+)/.*", r"\1", address_text)
         address = backend_address(re.sub(r"^ipv[46]@", "", address_text))
         if isinstance(address, UnixAddress):  # HAProxy looks for the socket inside its `chroot`.
             address = backend_address(f"unix:{self.global_state.chroot}{address.path}")
@@ -274,8 +292,6 @@ class _PoolReader:
         is_srv_name = address_text.startswith("_") and is_valid_option(
             "pool.*.discover", f"srv:{address_text}"
         )
-        self.converted_params |= {"enabled", "weight", "backup", "send-proxy", "send-proxy-v2"}
-        self.converted_params |= {"send-proxy-v2-ssl", "send-proxy-v2-ssl-cn"}
         why_left_out = ""
         if address is None and not is_srv_name:
             why_left_out = invalid_address_advice(address_text)
@@ -301,12 +317,7 @@ class _PoolReader:
         if (version := proxy_header_version(params)) is not None:
             options["proxy_protocol"] = version
         if "check" in params:
-            host, port = ("", 0) if address is None else (address.host, address.port)
-            # An `addr` that is the server's own host does not send the check elsewhere, so drop it.
-            check_params = {
-                key: value for key, value in params.items() if value != host or key != "addr"
-            }
-            self.checked_servers.append(ServerCheck(check_params, port, options))
+            self.checked_servers.append(ServerCheck(params, address, options))
         self._read_parameters(line, params)
 
     def _backend_options(self, params: Mapping[str, str]) -> Options:
@@ -314,7 +325,7 @@ class _PoolReader:
         options: Options = {}
         if (weight := parse_number(params.get("weight", ""))) is not None:
             options["weight"] = weight
-        uses_all_backups = self._use_last_line("option", "allbackups") is not None
+        uses_all_backups = self._use_last_line("option allbackups") is not None
         if "backup" in params:
             # Without `allbackups` HAProxy uses one backup at a time, in the order of the file. So
             # each gets a tier of its own; `True` is the first tier.
@@ -348,7 +359,7 @@ class _PoolReader:
         ]
         if servers:
             self.pool.options["resolvers"] = servers
-            self.converted_params.add("resolvers")
+            del params["resolvers"]
 
     def _read_parameters(self, line: Line, params: dict[str, str]) -> None:
         """Read the options of a server that apply to its whole pool."""
@@ -357,10 +368,10 @@ class _PoolReader:
             advice = advice_for(SERVER_OPTIONS, word, f"server: {word} {value}")
             if (word, value) == ("proto", "fcgi"):
                 advice = "backends must speak HTTP: put a web server in front of the application"
-                self.notes.add(line.place, "proto of a server", advice)
-            elif advice:
-                self.pending_notes.append((word, line, advice))
-        self.converted_params |= {"cookie", "maxconn", "slowstart", "inter", "rise", "fall"}
+            elif word in _CONVERTED_PARAMS.split():
+                advice = "" if is_valid_value(word, value) else f"`{value}` is not converted"
+            if advice:
+                self.notes.add(line.place, f"{word} of a server", advice)
         limit_connections(self.notes, self.pool, line.place, params.get("maxconn", ""))
         set_slow_start(self.notes, self.pool, line.place, seconds_of(params.get("slowstart", "0")))
         self._read_transport(line, params)
@@ -395,17 +406,6 @@ class _PoolReader:
     def _read_transport(self, line: Line, params: dict[str, str]) -> None:
         """Read a server's parameters for HTTP/2 and TLS into the options of the pool."""
         options = self.pool.options
-        self.converted_params |= {
-            "proto",
-            "alpn",
-            "npn",
-            "ssl",
-            "force-tlsv13",
-            "ssl-min-ver",
-            "sni",
-            "crt",
-        }
-        self.converted_params |= {"verify", "verifyhost", "ca-file", "crl-file"}
         if "h2" in (params.get("proto"), params.get("alpn")):
             options["protocol"] = "h2"
         if "ssl" not in params:
@@ -417,6 +417,9 @@ class _PoolReader:
 
         constant_sni = re.fullmatch(r"str\(([^)]*)\)", params.get("sni", ""))
         server_name = params.get("verifyhost") or (constant_sni[1] if constant_sni else "")
+        if "verifyhost" in params and params.get("sni", "") not in ("", f"str({server_name})"):
+            advice = f"meshlb asks backends for the name that it verifies, here {server_name}"
+            self.notes.add(line.place, f"sni {params['sni']}", advice)
         if server_name and is_valid_option("pool.*.tls.server_name", server_name):
             if tls.setdefault("server_name", server_name) != server_name:
                 advice = (
@@ -451,8 +454,11 @@ class _PoolReader:
         """Read a server's `ca-file`. If one server is verified, its whole pool is."""
         tls["verify"] = True
         if "crl-file" in params:
-            advice = "meshlb also accepts revoked certificates from backends"
-            self.notes.add(line.place, f"crl-file {params['crl-file']}", advice, exposes=True)
+            advice = "meshlb would accept revoked certificates from backends"
+            users = partial(self.draft.users_of, self.pool.name)
+            self.draft.lost.append(
+                LostRule(line.place, f"crl-file {params['crl-file']}", advice, users)
+            )
         ca_file = params.get("ca-file", "@system-ca")
         if not ca_file.startswith("@"):  # `@system-ca` is the system's store, and not a file.
             path = self.global_state.ca_base / ca_file
@@ -497,7 +503,8 @@ class _PoolReader:
         that neither of them knows. `section_name` is also the name of the section's own table.
         """
         rules: list[Options] = []
-        cookie = self._use_last_line("cookie")
+        used = self.global_state.used
+        cookie = self._use_last_line("cookie", _COOKIE_SHAPE)
         if cookie is not None and cookie.words[1:]:
             _, name, *arguments = cookie.words
             if self.has_cookies or "dynamic" in arguments:
@@ -506,19 +513,18 @@ class _PoolReader:
         for line in self.lines:
             match line.words:
                 case ("appsession", name, *arguments):
+                    used.take(line, rf"^\S+ \S+(?: (?:len \d+|request-learn|timeout {TIME}))*")
                     rules.append(
                         {"by": "app-cookie", "name": name, **_ttl_option(arguments, "timeout")}
                     )
                 case ("stick", _, _, *arguments):
+                    used.take(line, r"^stick (?:on|match|store-re\w+) \S+(?: table \S+)?")
                     self._read_stick(rules, line, word_after(arguments, "table") or section_name)
-                case _:
-                    continue
-            self.global_state.used_lines.mark(line)
         self._read_balance(rules)
 
         # `set_old_proxy` converts these two, or adds notes on them.
-        self._use_last_line("dynamic-cookie-key")
-        self._use_last_line("use-server")
+        self._use_last_line("dynamic-cookie-key", r"\S+")
+        self._use_last_line("use-server", ".+")
         set_old_proxy(self.pool, self.lines, self.added_servers, rules, self.notes)
         if rules:
             self._prepare_table_import()
@@ -529,7 +535,6 @@ class _PoolReader:
         named_by_rules = {
             line.first_argument for line in self.lines if line.words[0] == "use-server"
         }
-        self.converted_params.add("non-stick")
         for params, options in self.added_servers if rules else ():
             has_cookie = has_dynamic_cookie or (cookie is not None and "cookie" in params)
             if has_cookie or params[""] in named_by_rules:
@@ -620,7 +625,7 @@ class _PoolReader:
 
     def _read_balance(self, rules: list[Options]) -> None:
         """Convert `balance`. A hash of something that identifies a client adds a sticky rule."""
-        line = self._use_last_line("balance")
+        line = self._use_last_line("balance", _BALANCE_SHAPE)
         if line is None or len(line.words) < 2:
             return
         algorithm = re.sub(r"^random\(.*", "random", line.words[1])  # Drop the number of draws.
@@ -712,8 +717,7 @@ class _PoolReader:
                 seconds_of(server.params.get("inter", "2s")) or 0 for server in self.checked_servers
             )
             health["timeout"] = max(intervals)
-        self.converted_params |= {"check", "check-send-proxy", "check-ssl", "addr", "port"}
-        self.global_state.used_lines.mark(*filter(is_read_by_checks, self.lines))
+        take_check_words(self.lines, self.global_state.used)
         if self.checked_servers:
             read_checks(self.lines, self.checked_servers, self.pool, self.notes)
         # Any server that works passes a probe that only connects to it.
@@ -723,7 +727,7 @@ class _PoolReader:
                 if id(row.options) not in checked_ids:
                     subject = f"server {row.options['name']}"
                     self.notes.add(row.place, subject, UNCHECKED_SERVER_ADVICE)
-        drains_on_404 = self._use_last_line("http-check", "disable-on-404")
+        drains_on_404 = self._use_last_line("http-check disable-on-404")
         if drains_on_404 and "path" in health and health.get("status") != "404":
             # A backend that answers probes with this status keeps its sessions, but gets no new
             # ones.

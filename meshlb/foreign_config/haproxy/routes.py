@@ -19,6 +19,7 @@ from dataclasses import field, replace
 from itertools import groupby, takewhile
 from typing import Final
 
+from meshlb.core.protocols.http.placeholders import HOST
 from meshlb.foreign_config.defaults import DOT_SEGMENT, DOT_SEGMENT_DEFAULT
 from meshlb.foreign_config.draft import (
     CASE_SENSITIVE_ADVICE,
@@ -33,6 +34,8 @@ from meshlb.foreign_config.draft import (
 )
 from meshlb.foreign_config.haproxy import access
 from meshlb.foreign_config.haproxy.answers import (
+    DIRECT_RESPONSE_SHAPE,
+    REDIRECT_SHAPE,
     direct_response_options,
     direct_response_status,
     error_pages_of,
@@ -69,6 +72,8 @@ from meshlb.foreign_config.haproxy.rules import (
     login_edit,
 )
 from meshlb.foreign_config.haproxy.syntax import (
+    COMPRESSION_SHAPE,
+    CONDITION,
     UNREADABLE_RULE,
     Line,
     last_line,
@@ -208,9 +213,7 @@ class ListenerRoutes:
         # First come the frontend's edits of headers, which the routes below inherit.
         for line in self.frontend.lines:
             if line.words[0] in SWITCHING_RULES or line in self._edits.frontend_rewrites:
-                # These are converted below, with their backends.
-                self.global_state.used_lines.mark(line)
-                continue
+                continue  # These are converted below, with their backends.
             # Only a `listen` has a pool; its rewrites are converted as those of a backend.
             if not self.frontend.pool and path_rewrite_of(line) is not None:
                 advice = "routes match the path that the client sent: see `strip_prefix`"
@@ -406,18 +409,12 @@ class ListenerRoutes:
                 target.title, case
             )
 
-        # A redirect to HTTPS also protects something, unless any client could avoid it by a header.
-        if controls_access or (
-            target.redirects_to_https and not any(map(access.tests_forwarded_proto, unknown))
-        ):
+        if controls_access or target.redirects_to_https:  # That protects something too.
             self.fail_closed(target, advice, (case,))
         elif _is_routing_rule(target):
             self.draft.notes.add(target.place, target.title, ROUTE_LOST + advice)
         else:
-            # `exposes` warns that requests which HAProxy kept out may now get through.
-            self.draft.notes.add(
-                target.place, target.title, advice, exposes=target.redirects_to_https
-            )
+            self.draft.notes.add(target.place, target.title, advice)
 
     def _note_case_sensitivity(self, criterion: Criterion, target: Target) -> None:
         """Add a note if the route and HAProxy's rule differ in a path's case sensitivity."""
@@ -444,14 +441,14 @@ class ListenerRoutes:
         requests from the later rules of its phase; for `tcp-request`, `accept` does.
         """
         allow_rules_by_phase: dict[int, list[Line]] = {}
-        used_lines = self.global_state.used_lines
+        used = self.global_state.used
         switches_mode = any(access.action_of(rule) == "switch-mode" for rule in section.rules)
         parses_http = self.is_http or section.is_http or switches_mode
         serves = section.can_serve or any(
             rule.words[0] in SWITCHING_RULES for rule in section.rules
         )
         # This is the (path, target) of the statistics page, or None.
-        stats = stats_page_of(section.lines, self.draft.notes, used_lines, serves=serves)
+        stats = stats_page_of(section.lines, self.draft.notes, used, serves=serves)
         at_stats = all_of([precondition, one_of([Criterion("path", stats[0])])]) if stats else NEVER
 
         for line in sorted(section.lines, key=access.rule_phase_of):
@@ -463,12 +460,14 @@ class ListenerRoutes:
                 phase and section is not self.frontend and line.place in self._frontend_positions
             )
             allow_rules = allow_rules_by_phase.setdefault(phase, [])
-            if is_ignored or is_repeated or line.words[0] in SWITCHING_RULES:
-                # The line needs no route here, and is only marked as converted.
-                pass
+            if is_ignored or is_repeated:
+                used.take_all(line, at=section.lines)
+            elif line.words[0] in SWITCHING_RULES:
+                used.take(line, rf"^use_backend \S+{CONDITION}|^default_backend \S+")
             elif access.action_of(line) in ("allow", "accept"):
+                used.take(line, rf"^\S+ (?:\S+ )??(?:allow|accept){CONDITION}", at=section.lines)
                 allow_rules.append(line)
-            elif (phase or not used_lines.is_marked(line, section.lines)) and (
+            elif (phase or not used.is_read(line, section.lines)) and (
                 line.words[0] == UNREADABLE_RULE or access.may_refuse(line)
             ):
                 # A rule, or another line that nothing has converted, may refuse requests.
@@ -476,13 +475,8 @@ class ListenerRoutes:
                 self._add_direct_response(
                     line, section, allow_rules, at_stats if is_for_stats else precondition
                 )
-            else:
-                if allow_rules and access.tests_affected_by(line):
-                    self.draft.notes.add_for_line(
-                        line, "an earlier `allow` no longer skips this line"
-                    )
-                continue
-            used_lines.mark(line, at=section.lines)
+            elif allow_rules and access.tests_affected_by(line):
+                self.draft.notes.add_for_line(line, "an earlier `allow` no longer skips this line")
 
         if stats and self.is_http:
             stats_path, stats_target = stats
@@ -522,6 +516,11 @@ class ListenerRoutes:
         title = line.text if section is self.frontend else f"{line.text} of backend {section.name}"
         target = Target("", {"refuse": 403}, title=title, place=line.place)
         context = replace(self.context, must_be_exact=True, match_effect=DENIES)
+        is_redirect = line.text.startswith(("redirect", "http-request redirect"))
+        shape = REDIRECT_SHAPE if is_redirect else ".*"  # Any other line gets a note as a whole.
+        if direct_response_status(line) is not None:
+            shape = DIRECT_RESPONSE_SHAPE
+        self.global_state.used.take(line, shape, at=section.lines)
         if line.words[0] == UNREADABLE_RULE:  # The rule's text and the advice follow this keyword.
             self.fail_closed(
                 replace(target, title=line.first_argument), line.words[2], precondition
@@ -530,8 +529,9 @@ class ListenerRoutes:
 
         # Find out what a route has to do. `options` stay empty if no route can do it.
         options: Options = {}
+        location = ""
         advice = f"{NO_COUNTERPART}, and may refuse requests: see `refuse` of a route"
-        if line.text.startswith(("redirect", "http-request redirect")):
+        if is_redirect:
             options = redirect_options(line, self.draft.notes)
             location = options.get("redirect", "")
             keeps_url = re.fullmatch(r"\w+://[^/]+", location) is not None
@@ -556,6 +556,11 @@ class ListenerRoutes:
 
         matched = self._conditions.match_unless_allowed(line, section, allow_rules, context)
         for case in all_of([precondition, matched]):
+            scheme_tests = {*filter(access.tests_forwarded_proto, case)}
+            if scheme_tests and target.redirects_to_https and location == f"https://{HOST}":
+                # Such a route is skipped for the clients that a trusted proxy reports as secure.
+                self.draft.notes.add_for_line(line, header_fields.TRUSTED_PROXIES_ADVICE)
+                case -= scheme_tests
             is_lost = not options or any(test.option in UNROUTABLE for test in case)
             # A response for certain paths also kept their requests from the backend.
             if is_lost and access.hides_path(line, tests_in([line], section.acls), case):
@@ -616,7 +621,9 @@ class ListenerRoutes:
 
             if login_tests and not rate_tests:
                 edit = login_edit(
-                    target, login_tests, word_after(line.words, "realm") or self.frontend.name
+                    target,
+                    login_tests,
+                    word_after(line.action_words, "realm") or self.frontend.name,
                 )
             elif rate is None or login_tests or not (self.is_http or rate.limits_connections):
                 # This is a plain refusal, or else a combination that ends in a note.
@@ -819,7 +826,7 @@ class ListenerRoutes:
         header_fields.merge(options, backend_options.get("headers", {}))
         for edit in target.fields:
             header_fields.edit(options, *edit)
-        if use_last_line(self.global_state.used_lines, lines, "compression", "algo"):
+        if use_last_line(self.global_state.used, lines, "compression algo", COMPRESSION_SHAPE):
             options["compress"] = True
         if self._buffers_requests(backend) or self._frontend_buffers:
             options["buffer_requests"] = True
@@ -831,7 +838,7 @@ class ListenerRoutes:
         """Return whether `option http-buffer-request` is in force; `no option` undoes a default."""
         option = ("option", "http-buffer-request")
         matching = [line for line in section.lines if line.words in (option, ("no", *option))]
-        self.global_state.used_lines.mark(*matching)
+        self.global_state.used.take_all(*matching)
         return bool(matching) and matching[-1].words == option
 
 

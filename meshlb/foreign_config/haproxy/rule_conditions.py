@@ -122,8 +122,6 @@ class RuleConditions:
 
         `context` replaces the listener's context for this one line.
         """
-        if_index = next((n for n, word in enumerate(line.words) if word in ("if", "unless")), None)
-        words = () if if_index is None else line.words[if_index:]
         context = context or self.context
         has_proxy_header = "proxy_protocol" in self.listener.options
         # `tcp-request connection` rules run before the PROXY header is read, so their `src` is the
@@ -141,7 +139,7 @@ class RuleConditions:
             test[:1] == ("dst_port",) for test in tests_in([line], section.acls)
         ):
             self.draft.notes.add_for_line(line, _PROXY_PORT_ADVICE)
-        return condition_of(words, section.acls, context)
+        return condition_of(line.condition_words, section.acls, context)
 
     def edits_before(self, line: Line, section: ProxySection) -> dict[Line, ProxySection]:
         """Return the edits that a request has passed when it reaches `line`, and their sections."""
@@ -230,7 +228,19 @@ class RuleConditions:
             is_forgeable = "hdr" in edited_tests and any(
                 test.is_positive and test.option.startswith(("header", "cookie")) for test in tests
             )
-            self.draft.notes.add_for_line(line, AFTER_EDIT_ADVICE, exposes=is_forgeable)
+            if is_forgeable:
+                self.close_section(line, section, AFTER_EDIT_ADVICE)
+            else:
+                self.draft.notes.add_for_line(line, AFTER_EDIT_ADVICE)
+
+    def close_section(self, line: Line, section: ProxySection, advice: str) -> None:
+        """Fail closed for all requests that pass `section`, because its `line` is lost."""
+        is_frontend = section is self.frontend
+        self.draft.fail_closed(
+            line,
+            advice,
+            lambda: [self.listener] if is_frontend else self.draft.users_of(section.pool),
+        )
 
     def note_copy_after_edit(
         self, line: Line, section: ProxySection, text: str, *, copies_url: bool = False

@@ -81,12 +81,12 @@ def values_assigned_by(lines: Sequence[Line], before: AssignedValues) -> Assigne
         if line.words[0] not in ("http-request", "tcp-request"):
             continue
         # Split the rule into its action and its condition, to which the named ACLs are appended.
-        words = line.words[1 if line.words[0] == "http-request" else 2 :]
-        end = next((at for at, word in enumerate(words) if word in ("if", "unless")), len(words))
-        acl_texts = [acl.text for word in words[end:] for acl in acls.get(word.lstrip("!"), ())]
-        condition = " ".join((*words[end:], *acl_texts))
+        words = line.action_words[1 if line.words[0] == "http-request" else 2 :]
+        terms = line.condition_words
+        acl_texts = [acl.text for word in terms for acl in acls.get(word.lstrip("!"), ())]
+        condition = " ".join((*terms, *acl_texts))
 
-        for location, new_keys in _assignments_of(words[:end], assigned).items():
+        for location, new_keys in _assignments_of(words, assigned).items():
             # `set-var(txn.a,ifnotset)` has a condition of its own.
             if not condition and "ifnot" not in words[0]:
                 assigned[location] = new_keys

@@ -1,21 +1,22 @@
 """Reads `haproxy.cfg` into a `Draft`, the meshlb configuration that an import is building.
 
 This module merges each section with its `defaults`. Then `pools` converts the servers and the
-stickiness of each backend, and `frontends` the listeners and their rules. They mark the lines that
-they convert as used. A line that is left over gets a note for the user, with the advice that
-`keywords` has for it.
+stickiness of each backend, and `frontends` the listeners and their rules. They take the words that
+they convert (see `words`). Whatever is left over gets a note for the user, with the advice that
+`keywords` has for its line.
 """
 
 import glob
 import os
 import re
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from fnmatch import fnmatchcase
+from functools import partial
 from pathlib import Path
 from typing import Final
 
 from meshlb.foreign_config import defaults
-from meshlb.foreign_config.draft import Draft
+from meshlb.foreign_config.draft import AffectedGetter, Draft, ListenerDraft, Row
 from meshlb.foreign_config.haproxy.access import (
     advice_on,
     may_refuse,
@@ -37,27 +38,29 @@ from meshlb.foreign_config.haproxy.pools import add_pool
 from meshlb.foreign_config.haproxy.rule_conditions import ProxySection
 from meshlb.foreign_config.haproxy.samples import AssignedValues, values_assigned_by
 from meshlb.foreign_config.haproxy.syntax import (
+    TIME,
     UNREADABLE_RULE,
     Line,
     Section,
     last_line,
-    seconds_of,
     sections_of,
-    unset_variables_in_action,
-    use_last_line,
+    unresolved_advice,
 )
 from meshlb.foreign_config.haproxy.variables import with_variables_inlined
 from meshlb.foreign_config.notes import (
     NO_COUNTERPART,
     NOT_STICKY,
     ROUTE_LOST,
-    UsedLines,
-    unset_variables_advice,
 )
 from meshlb.foreign_config.source import SourceLine, UnreadableError
+from meshlb.foreign_config.words import UsedWords
 
 PROXY_KINDS: Final = ("frontend", "backend", "listen")
 """The kinds of section that serve clients; HAProxy calls them proxies."""
+
+_SHARED_KEYWORDS: Final = ("acl", "disabled", "enabled", "mode", "timeout")
+_SHARED_SHAPE: Final = rf"^(?:acl \S+ .+|mode \S+|timeout \S+(?: {TIME})?|errorfile \S+ \S+|\S+)"
+"""The words of the lines that several modules look up, so that none of them takes these words."""
 
 _COMPUTED_PART: Final = re.compile(r"%(?:\{[^}]*\})?(?:\[[^%]*\]|\[.*|\w*)")
 """Matches a part of a backend's name that HAProxy computes, such as `%[path]` or `%HM`."""
@@ -108,24 +111,19 @@ class _Reader:
             if section.kind in UNCONVERTED_SECTIONS:
                 title = f"{section.kind} {section.name}".strip()
                 self.draft.notes.add(section.place, title, UNCONVERTED_SECTIONS[section.kind])
-            if section.kind == "global":
-                for line in section.lines:
-                    advice = advice_on_global(line.text, has_tls=has_tls)
-                    if (
-                        advice
-                        and not global_state.used_lines.is_marked(line)
-                        and line.words[0] != UNREADABLE_RULE
-                    ):
-                        self.draft.notes.add_for_line(line, advice)
+            for line in (
+                section.lines if section.kind in ("global", "userlist", "crt-store") else ()
+            ):
+                self._note_unused_global(line, global_state.used, has_tls=has_tls)
 
         # Make the pools first, because the routes of the listeners refer to them.
         enabled_proxies: list[tuple[Section, list[Line]]] = []
         all_proxies = self._proxies_with_defaults()
         values_by_backend = _values_set_by_frontends(all_proxies)
         for section, lines in all_proxies:
-            for keyword in ("acl", "mode", "enabled", "disabled"):
-                # Mark these lines as used: they need no note of their own.
-                use_last_line(global_state.used_lines, lines, keyword)
+            for line in lines:
+                if line.words[0] in _SHARED_KEYWORDS or error_pages_of([line]):
+                    global_state.used.take(line, _SHARED_SHAPE)
             if _is_enabled(lines):
                 enabled_proxies.append((section, lines))
                 if section.kind != "frontend":
@@ -142,22 +140,46 @@ class _Reader:
                         section.place, section.name, "is disabled in the old file; left out"
                     )
 
+        listeners_by_section: dict[int, list[ListenerDraft]] = {}
         for section, lines in enabled_proxies:
             self._note_differing_defaults(section, lines)
+            earlier_count = len(self.draft.listeners)
             if section.kind != "backend":
                 frontend = ProxySection(section.name, lines, acls_of(lines))
                 if section.kind == "listen":  # It is a frontend and a backend in one.
                     frontend = self.backends[section.name]
                 add_listeners(self.draft, section, frontend, self.backends, global_state)
+            listeners_by_section[id(section)] = self.draft.listeners[earlier_count:]
 
         # Only now is it known which lines nothing has converted.
         for section, lines in enabled_proxies:
             if section.kind == "backend" and section.name not in values_by_backend:
                 # No frontend leads to this backend, so its rules need no note.
-                # `rule_phase_of` is 0 for a line that is not a rule. `at` marks them only for this
-                # section.
-                global_state.used_lines.mark(*filter(rule_phase_of, lines), at=lines)
-            self._note_unused(lines, global_state.used_lines)
+                # `rule_phase_of` is 0 for a line that is not a rule.
+                global_state.used.take_all(*filter(rule_phase_of, lines), at=lines)
+            get_affected = partial(self._users_of, section, listeners_by_section[id(section)])
+            self._note_unused(lines, global_state.used, get_affected)
+
+    def _users_of(
+        self, section: Section, listeners: Sequence[ListenerDraft]
+    ) -> Iterator[Row | ListenerDraft]:
+        """Yield the `listeners` of a section, and the routes that lead to its pool."""
+        yield from listeners
+        if section.kind != "frontend":
+            yield from self.draft.users_of(self.backends[section.name].pool)
+
+    def _note_unused_global(self, line: Line, used: UsedWords, *, has_tls: bool) -> None:
+        """Add a note on what is not converted in a line of `global`, `userlist` or `crt-store`."""
+        if line.words[0] == UNREADABLE_RULE:
+            self.draft.notes.add(line.place, line.words[1], line.words[2])
+        elif used.is_read(line):
+            # The subject omits a password. Further words can only give a user more rights.
+            used.report_left_over(line, self.draft, None, subject=" ".join(line.words[:2]))
+            # A user with such a word gets a note where a route needs that user.
+            if line.words[0] != "user" and (advice := unresolved_advice(line.words)):
+                self.draft.notes.add(line.place, " ".join(line.words[:2]), advice)
+        elif advice := advice_on_global(line.text, has_tls=has_tls):
+            self.draft.notes.add_for_line(line, advice)
 
     def _proxies_with_defaults(self) -> list[tuple[Section, list[Line]]]:
         """Return the sections that serve clients, each with the lines of its `defaults` first.
@@ -204,26 +226,15 @@ class _Reader:
         """
         kept_lines = []
         for line in section.lines:
-            unset_names = unset_variables_in_action(line)
-            if not unset_names or line.words[0].startswith(("log", "acl")):
+            advice = unresolved_advice(line.action_words)
+            if not advice or line.words[0].startswith(("log", "acl")):
                 kept_lines.append(line)  # `conditions` handles the variables in tests.
             elif (
                 may_refuse(line) and "redirect" not in line.words and line.words[0] != "use_backend"
             ):
-                kept_lines.append(
-                    Line(
-                        line.place,
-                        (
-                            UNREADABLE_RULE,
-                            line.text,
-                            unset_variables_advice("HAProxy", *unset_names),
-                        ),
-                    )
-                )
+                kept_lines.append(Line(line.place, (UNREADABLE_RULE, line.text, advice)))
             else:
-                self.draft.notes.add_for_line(
-                    line, _note_label_for(line) + unset_variables_advice("HAProxy", *unset_names)
-                )
+                self.draft.notes.add_for_line(line, _note_label_for(line) + advice)
                 # `tests_affected_by` is empty unless the line changes what later rules see.
                 if may_refuse(line) or tests_affected_by(line) or "set-var" in line.text:
                     kept_lines.append(line)
@@ -252,16 +263,23 @@ class _Reader:
         if error_pages_of(lines):
             self.draft.defaults["`errorfile` is a whole response"] = defaults.ERRORFILE_ADVICE
 
-    def _note_unused(self, lines: Sequence[Line], used_lines: UsedLines) -> None:
-        """Add a note for each line of a section that nothing has converted there."""
+    def _note_unused(
+        self, lines: Sequence[Line], used: UsedWords, get_affected: AffectedGetter
+    ) -> None:
+        """Add a note for each line or word of a section that nothing has converted there."""
         for line in lines:
             words = line.words
-            # Time-outs and error pages are read without being marked as used.
-            is_timeout = words[0] == "timeout" and seconds_of("".join(words[2:3])) is not None
             if arguments_advice := advice_on_arguments(line.text):
                 self.draft.notes.add_for_line(line, arguments_advice)
-            elif used_lines.is_marked(line, lines) or is_timeout or error_pages_of([line]):
-                continue
+            elif used.is_read(line, lines):
+                may_restrict = may_refuse(line) or rule_phase_of(line) or words[0] == "stats"
+                used.report_left_over(
+                    line,
+                    self.draft,
+                    get_affected if may_restrict else None,
+                    at=lines,
+                    subject="stats auth" if words[:2] == ("stats", "auth") else "",
+                )
             elif words[0] == UNREADABLE_RULE:  # The rule's text and the advice follow this keyword.
                 self.draft.notes.add(line.place, words[1], words[2])
             # Empty advice means that the line has no effect.
@@ -327,7 +345,7 @@ def _names_that_fit(target: str, backend_names: Sequence[str]) -> list[str]:
 
 def _is_enabled(lines: Sequence[Line]) -> bool:
     """Return whether a section is enabled; the last `enabled` or `disabled` line decides."""
-    states = [line.words[0] for line in lines if line.words in (("disabled",), ("enabled",))]
+    states = [line.words[0] for line in lines if line.words[0] in ("disabled", "enabled")]
     return states[-1:] != ["disabled"]
 
 

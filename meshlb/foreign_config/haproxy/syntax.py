@@ -14,8 +14,9 @@ from itertools import takewhile
 from pathlib import Path
 from typing import Final
 
-from meshlb.foreign_config.notes import UsedLines
+from meshlb.foreign_config.notes import unset_variables_advice
 from meshlb.foreign_config.source import SourceLine, copies_of, read_text
+from meshlb.foreign_config.words import UsedWords
 from meshlb.records import dataclass
 
 SECTION_KINDS_TEXT: Final = """
@@ -31,18 +32,36 @@ The two words after it are the rule's text and the advice for the user. The requ
 line may affect are refused, so that the import fails closed.
 """
 
+TIME: Final = r"\d{1,12}(?:us|ms|s|m|h|d)?"
+CONDITION: Final = r"(?: (?:if|unless) .+)?"
+COMPRESSION_SHAPE: Final = r"(?:gzip|(?:raw-)?deflate)(?: (?:gzip|(?:raw-)?deflate|identity))*"
+"""The shapes of a time, of a rule's optional condition, and of algorithms, for `UsedWords.take`."""
+
+_ADDRESS_INDEXES: Final = {
+    "bind": 1,
+    "nameserver": 2,
+    "server": 2,
+    "server-template": 3,
+    "source": 1,
+}
+"""The position of the address in each kind of line, where variables need no quotes."""
+
 _ESCAPES: Final = {"n": "\n", "r": "\r", "t": "\t", **{char: char for char in " #\\\"'$"}}
 """The backslash escapes. Before any other character, the backslash stays."""
 VARIABLE: Final = re.compile(
     r"\$(?:(?P<bare>[A-Za-z_]\w*)|"
-    r"\{(?P<braced>[A-Za-z_]\w*)(?P<each>\[\*\])?(?:-(?P<default>[^}]*))?\})",
+    r"\{(?P<braced>[A-Za-z_.]\w*)(?P<each>\[\*\])?(?:-(?P<default>[^}]*))?\})",
     re.ASCII,
 )
 """Matches an environment variable: `$NAME`, `${NAME}`, `${NAME[*]}` or `${NAME-DEFAULT}`."""
 _ESCAPE: Final = r"\\(?P<escape>x[0-9A-Fa-f]{2}|.?)"
-_UNQUOTED_PIECE: Final = re.compile(rf"{_ESCAPE}|'(?P<strong>[^']*)'?|.", re.DOTALL)
+_PLACEHOLDER: Final = r"(?:\{|(?=[A-Z][A-Z\d_]+\b))(?P<placeholder>\w+)"
+"""Matches what follows the `$` of a template's placeholder: `{name`, or a name in capitals."""
+_UNQUOTED_PIECE: Final = re.compile(
+    rf"{_ESCAPE}|'(?P<strong>[^']*)'?|\$(?={_PLACEHOLDER})|[^\s\\'\"#$]+|.", re.DOTALL
+)
 """Matches the next piece of a word outside double quotes: an escape, a text in single quotes
-(HAProxy's "strong quoting"), or one character.
+(HAProxy's "strong quoting"), the `$` of a placeholder, or other text.
 """
 _QUOTED_PIECE: Final = re.compile(rf"{_ESCAPE}|{VARIABLE.pattern}|.", re.DOTALL | re.ASCII)
 """Matches the next piece of a word between double quotes: an escape, a variable, or one character.
@@ -65,6 +84,26 @@ _SECONDS_PER_UNIT: Final = {
 }
 
 
+class UnresolvedWord(str):
+    """A word with variables that are not set, or that HAProxy would not expand at their place.
+
+    HAProxy may have seen any text there, so such a word must not be converted.
+    """
+
+    __slots__ = ("names",)
+    names: Sequence[str]
+
+
+def _word_of(text: str, unresolved_names: Sequence[str]) -> str:
+    # An escape such as `\xc3` stands for one byte of a character.
+    text = text.encode(errors="surrogateescape").decode(errors="replace")
+    if not unresolved_names:
+        return text
+    word = UnresolvedWord(text)
+    word.names = unresolved_names
+    return word
+
+
 @dataclass(frozen=True, slots=True)
 class Line:
     """A keyword and its arguments (`words` is never empty), with the comment above them."""
@@ -83,6 +122,16 @@ class Line:
         """The first argument; empty if there is none."""
         return "".join(self.words[1:2])
 
+    @property
+    def action_words(self) -> tuple[str, ...]:
+        """The words before `if` or `unless`."""
+        return tuple(takewhile(lambda word: word not in ("if", "unless"), self.words))
+
+    @property
+    def condition_words(self) -> tuple[str, ...]:
+        """The words from `if` or `unless` on; empty if there is no condition."""
+        return self.words[len(self.action_words) :]
+
 
 @dataclass(slots=True)
 class Section:
@@ -97,95 +146,99 @@ class Section:
 
 
 def sections_of(lines: Iterable[Line]) -> list[Section]:
-    """Return all sections in order. Lines before the first one are ignored."""
-    sections: list[Section] = []
+    """Return all sections in order. Lines before the first one count as `global`."""
+    sections = [Section(SourceLine("", 0), "global", "")]
     for line in lines:
-        words = line.words
-        if words[0] in SECTION_KINDS:
-            parent = words[words.index("from") + 1 :][:1] if "from" in words[1:] else ()
-            name = words[1] if len(words) > 1 and words[1] != "from" else ""
-            sections.append(Section(line.place, words[0], name, parent="".join(parent)))
-            if words[0] in ("frontend", "listen") and ":" in "".join(words[2:3]):
+        kind, *arguments = line.words
+        if kind not in SECTION_KINDS:
+            keyword = _OLD_TIMEOUT_KEYWORDS.get(kind, [kind])
+            sections[-1].lines.append(Line(line.place, (*keyword, *arguments), line.comment))
+            continue
+        section = Section(line.place, kind, "")
+        sections.append(section)
+        if arguments and arguments[0] != "from" and kind != "global":
+            section.name = arguments.pop(0)
+        match arguments:
+            case ["from", parent]:
+                section.parent = parent
+            case [address, *_] if ":" in address and kind in ("frontend", "listen"):
                 # Before HAProxy 1.5, the address to bind could follow the section's name.
-                sections[-1].lines.append(Line(line.place, ("bind", *words[2:])))
-        elif sections:
-            keyword = _OLD_TIMEOUT_KEYWORDS.get(words[0], words[:1])
-            sections[-1].lines.append(Line(line.place, (*keyword, *words[1:]), line.comment))
-    return sections
+                section.lines.append(Line(line.place, ("bind", *arguments)))
+            case [_, *_]:
+                advice = "expected only a name, and `from` with the name of a `defaults` section"
+                section.lines.append(Line(line.place, (UNREADABLE_RULE, line.text, advice)))
+    return sections if sections[0].lines else sections[1:]
 
 
 def split_words(raw_line: str, variables: Mapping[str, str] | None = None) -> list[str]:
-    """Return the words of a line, without quotes, escapes and the comment.
+    """Return the words of a line as HAProxy reads them, without quotes, escapes and the comment.
 
-    Between double quotes `$NAME` and `${NAME}` are replaced by their values in `variables`. A name
-    that is not there stays as it is written, and so do all names if `variables` is None.
+    Between double quotes and in an address, `$NAME` and `${NAME}` are replaced by their values in
+    `variables`. A name that is not there stays as it is written, in an `UnresolvedWord`. So does a
+    `$NAME` without quotes, which may be a placeholder that another tool fills in.
     """
+    variables = variables or {}
     words: list[str] = []
     word: str | None = None  # None between words, because a word may also be empty: `""`.
+    unresolved: list[str] = []
     offset = 0
     is_quoted = False
     while offset < len(raw_line):
-        piece = (_QUOTED_PIECE if is_quoted else _UNQUOTED_PIECE).match(raw_line, offset)
+        is_address = bool(words) and _ADDRESS_INDEXES.get(words[0]) == len(words)
+        expands = is_quoted or (is_address and raw_line[offset] == "$")
+        piece = (_QUOTED_PIECE if expands else _UNQUOTED_PIECE).match(raw_line, offset)
         assert piece is not None
         offset = piece.end()
         text = piece[0]
         if (escape := piece["escape"]) is not None:
             text = _ESCAPES.get(escape, f"\\{escape}")
             if escape[1:]:  # A character code, as in `\x41`.
-                text = chr(int(escape[1:], 16))
+                text = bytes.fromhex(escape[1:]).decode(errors="surrogateescape")
             elif escape == "$" and not is_quoted:  # `\$` is an escape only between double quotes.
                 text = "\\$"
         elif text == '"':
             is_quoted = not is_quoted
             text = ""
-        elif is_quoted:
-            if text[1:] and variables is not None:  # A longer piece is a variable.
-                text = variable_value(piece, variables)
-                if piece["each"]:
-                    # `${NAME[*]}` expands to several words. The first of them continues the current
-                    # word, and the text after the variable continues the last.
-                    *leading_words, text = text.split() or [""]
-                    if leading_words:
-                        words += [(word or "") + leading_words[0], *leading_words[1:]]
-                        word = None
+        elif expands:
+            name = piece["braced"] or piece["bare"]
+            if name in variables or piece["default"] is not None:
+                text = variables.get(name, piece["default"])
+            elif name:
+                unresolved.append(name)
+            if piece["each"]:
+                # `${NAME[*]}` expands to several words. The first of them continues the current
+                # word, and the text after the variable continues the last.
+                *leading_words, text = text.split() or [""]
+                for leading_word in leading_words:
+                    words.append(_word_of((word or "") + leading_word, unresolved.copy()))
+                    word = None
         elif piece["strong"] is not None:
             text = piece["strong"]
+        elif piece["placeholder"] and not re.match(r"\$\d", word or ""):  # Not a password's hash.
+            unresolved.append(piece["placeholder"])
         elif text == "#":
             break
-        elif text.isspace():
+        elif text in " \t\r\v\f":
             if word is not None:
-                words += [word]
+                words.append(_word_of(word, unresolved))
             word = None
+            unresolved = []
             continue
         word = (word or "") + text
-    return words if word is None else [*words, word]
+    return words if word is None else [*words, _word_of(word, unresolved)]
 
 
-def expand_variables(
-    text: str, variables: Mapping[str, str], syntax: re.Pattern[str] = VARIABLE
-) -> str:
-    """Expand the variables in `text`, such as an address, in which they need no quotes.
-
-    `syntax` matches the variables to expand, and has the groups of `VARIABLE`.
-    """
-    return syntax.sub(lambda match: variable_value(match, variables), text)
-
-
-def variable_value(match: re.Match[str], variables: Mapping[str, str]) -> str:
-    """Return the value of a matched variable; if it is unset, its default, or else its own text."""
-    name = match["braced"] or match["bare"]
-    return variables.get(name, match[0] if match["default"] is None else match["default"])
-
-
-def unset_variables_in(words: Sequence[str]) -> list[str]:
+def unset_variables_in(words: Iterable[str]) -> list[str]:
     """Return the names of the environment variables that are left unexpanded in `words`."""
-    matches_by_word = (VARIABLE.finditer(word) for word in words)
-    return [match["braced"] or match["bare"] for matches in matches_by_word for match in matches]
+    return [name for word in words if isinstance(word, UnresolvedWord) for name in word.names]
 
 
-def unset_variables_in_action(line: Line) -> list[str]:
-    """Return the names of a line's unexpanded variables, except those after `if` or `unless`."""
-    return unset_variables_in([*takewhile(lambda word: word not in ("if", "unless"), line.words)])
+def unresolved_advice(words: Iterable[str]) -> str:
+    """Return the advice for the variables that are left unexpanded in `words`; empty if none is."""
+    names = unset_variables_in(words)
+    if any(name in os.environ for name in names):
+        return "HAProxy expands variables only between double quotes: add them, and import again"
+    return unset_variables_advice("HAProxy", *names) if names else ""
 
 
 def seconds_of(text: str, default_unit: str = "ms") -> float | None:
@@ -207,13 +260,19 @@ def last_line(lines: Sequence[Line], *words: str) -> Line | None:
     return next((line for line in reversed(lines) if line.words[: len(words)] == words), None)
 
 
-def use_last_line(used_lines: UsedLines, lines: Sequence[Line], *words: str) -> Line | None:
-    """Return the last line that begins with `words`, or None, and mark all such lines as used.
+def use_last_line(
+    used: UsedWords, lines: Sequence[Line], keywords: str, arguments: str = ""
+) -> Line | None:
+    """Return the last line that begins with `keywords`, or None, and take words of all such lines.
 
-    The earlier ones are overridden, so they need no note that they were left out.
+    These are the keywords, and the `arguments` if they have that shape. The earlier lines are
+    overridden, so they need no note that they were left out.
     """
-    used_lines.mark(*(line for line in lines if line.words[: len(words)] == words))
-    return last_line(lines, *words)
+    words = tuple(keywords.split())
+    found = [line for line in lines if line.words[: len(words)] == words]
+    for line in found:
+        used.take(line, f"^{keywords}(?: (?:{arguments}))?")
+    return found[-1] if found else None
 
 
 def timeout_of(lines: Sequence[Line], name: str) -> float | None:

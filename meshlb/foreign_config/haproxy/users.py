@@ -20,9 +20,9 @@ from meshlb.foreign_config.draft import (
     to_label,
     unique_label,
 )
-from meshlb.foreign_config.haproxy.syntax import VARIABLE, Line, Section
-from meshlb.foreign_config.notes import unset_variables_advice
+from meshlb.foreign_config.haproxy.syntax import Line, Section, unresolved_advice
 from meshlb.foreign_config.source import SourceLine
+from meshlb.foreign_config.words import UsedWords
 from meshlb.records import dataclass
 
 BCRYPT_COST: Final = 10
@@ -47,7 +47,7 @@ Users = frozenset[User]
 class UserLists:
     """The `userlist` sections of a configuration, and the htpasswd files made from them."""
 
-    def __init__(self, sections: Iterable[Section]) -> None:
+    def __init__(self, sections: Iterable[Section], used: UsedWords) -> None:
         """Read the sections `userlist`."""
         self._lists: dict[str, Users] = {}
         self._groups: dict[tuple[str, str], Users] = {}
@@ -57,7 +57,7 @@ class UserLists:
         self._hashes: dict[User, str] = {}
         for section in sections:
             if section.kind == "userlist":
-                users, groups = _parse_userlist(section.lines)
+                users, groups = _parse_userlist(section.lines, used)
                 self._lists[section.name] = frozenset(users.values())
                 for group, names in groups.items():
                     members = frozenset(users[name] for name in names if name in users)
@@ -154,7 +154,7 @@ class UserLists:
         A password with a NUL or an unset variable is returned as it is, for `_login_problem` to
         reject.
         """
-        if not user.is_plain or "\0" in user.secret or _unset_variable_in(user.secret):
+        if not user.is_plain or "\0" in user.secret or unresolved_advice([user.secret]):
             return user.secret
         if user not in self._hashes:
             password = user.secret.encode()[:BCRYPT_BYTES_MAX]
@@ -162,19 +162,22 @@ class UserLists:
         return self._hashes[user]
 
 
-def _parse_userlist(lines: Iterable[Line]) -> tuple[dict[str, User], dict[str, set[str]]]:
+def _parse_userlist(
+    lines: Iterable[Line], used: UsedWords
+) -> tuple[dict[str, User], dict[str, set[str]]]:
     """Return the users of a list by name, and the names in each group."""
     users: dict[str, User] = {}
     groups: dict[str, set[str]] = {}
     for line in lines:
-        words = line.words
-        options = dict(zip(words[2::2], words[3::2], strict=False))
-        if words[0] == "group" and words[1:]:
+        words = used.take(
+            line, r"^group \S+(?: users \S+)?|^user \S+(?: (?:groups|(?:insecure-)?password) \S+)*"
+        )
+        options = dict(zip(words[2::2], words[3::2], strict=True))
+        if words[:1] == ["group"]:
             groups.setdefault(words[1], set()).update(options.get("users", "").split(","))
-        elif words[0] == "user" and words[1:] and words[1] not in users:  # The first line wins.
-            is_plain = "insecure-password" in options
-            secret = options.get("insecure-password" if is_plain else "password", "")
-            users[words[1]] = User(words[1], secret, is_plain, line.place)
+        elif words and words[1] not in users:  # The first line wins.
+            kind = next((word for word in reversed(words[2::2]) if word != "groups"), "password")
+            users[words[1]] = User(words[1], options.get(kind, ""), kind != "password", line.place)
             for group in filter(None, options.get("groups", "").split(",")):
                 groups.setdefault(group, set()).add(words[1])
     return users, groups
@@ -182,17 +185,9 @@ def _parse_userlist(lines: Iterable[Line]) -> tuple[dict[str, User], dict[str, s
 
 def _login_problem(user: User, hashed: str) -> str:
     """Return why a user cannot log in with the hash `hashed`; empty if nothing is wrong."""
-    if variable := _unset_variable_in(user.secret):
-        return unset_variables_advice("HAProxy", variable)
+    if advice := unresolved_advice([user.name, user.secret]):
+        return advice
     if not user.name.isprintable() or ":" in user.name or user.name.startswith("#"):
         return "no client can send this name"
     # This says why meshlb cannot verify such a hash, if it cannot.
     return fault_of(hashed.encode())
-
-
-def _unset_variable_in(secret: str) -> str:
-    """Return the name of an unexpanded `${VARIABLE}` in a password; empty if there is none.
-
-    Only variables with braces are considered, because hashes contain `$` too.
-    """
-    return next((match["braced"] for match in VARIABLE.finditer(secret) if match["braced"]), "")

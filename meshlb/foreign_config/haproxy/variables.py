@@ -26,7 +26,7 @@ from meshlb.foreign_config.haproxy.conditions import (
     acls_of,
     tests_in,
 )
-from meshlb.foreign_config.haproxy.syntax import Line, Section, last_line
+from meshlb.foreign_config.haproxy.syntax import Line, Section, last_line, unset_variables_in
 
 _VARIABLE_NAME: Final = r"(?P<name>(?:txn|req)\.[\w.]+)"
 _CONVERTER: Final = "|".join(
@@ -96,7 +96,8 @@ def _inline_variables(line: Line, samples: Mapping[str, str]) -> Line:
     words = list(line.words)
     for index, word in enumerate(line.words):
         follows_brace = words[index - 1].lstrip("!") == "{"
-        if follows_brace or (words[0], index) in (("acl", 2), ("use_backend", 1)):
+        is_sample = follows_brace or (words[0], index) in (("acl", 2), ("use_backend", 1))
+        if is_sample and not unset_variables_in([word]):
             words[index] = _VARIABLE_READ.sub(lambda read: samples.get(read["name"], read[0]), word)
-    # `UsedLines` knows a line by its identity, so an unchanged line must stay the same object.
+    # `UsedWords` knows a line by its identity, so an unchanged line must stay the same object.
     return line if tuple(words) == line.words else replace(line, words=tuple(words))

@@ -11,6 +11,7 @@ from typing import Final
 from meshlb.core.access.destinations import ANY, AllowedDestination
 from meshlb.foreign_config.draft import Options, Row
 from meshlb.foreign_config.squid.acls import (
+    ACCESS_SHAPE,
     IP_ADDRESS_REGEX,
     UNKNOWN_ACL_ADVICE,
     Acls,
@@ -79,7 +80,7 @@ class AccessRows:
     def _read_other_lists(self) -> None:
         """Add rules that deny what the `OTHER_ACCESS_LISTS` do not allow."""
         for name in OTHER_ACCESS_LISTS:
-            lines = self._source.lines_named(name)
+            lines = self._source.lines_named(name, shape=ACCESS_SHAPE)
             if not lines:
                 continue
             denied = ~self._acls.allowed_by(lines)

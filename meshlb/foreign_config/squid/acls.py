@@ -31,6 +31,9 @@ from meshlb.model import Address
 IP_ADDRESS_REGEX: Final = "^[0-9.]+$|:"
 """A regular expression that matches a host if it is an IPv4 or IPv6 address."""
 
+ACCESS_SHAPE: Final = "(?:allow|deny) .+"
+"""The words of a line in an access list."""
+
 UNKNOWN_ACL_ADVICE: Final = "meshlb denies all that it might deny, and allows nothing because of it"
 """The advice in a note on an ACL that cannot be converted."""
 
@@ -189,6 +192,8 @@ class Acls:
         for word in line.words[2:]:
             if word.startswith(('"', "'")):
                 yield from self._source.read_values(word.strip("\"'"))
+            elif re.match(r"-[a-zA-Z](?:=|$)|--\w", word) and word not in _FLAGS:
+                raise ValueError(f"the flag `{word}` is not converted")
             elif word.startswith("parameters(") or "${" in word:
                 raise ValueError("macros and `parameters()` are not converted")
             else:

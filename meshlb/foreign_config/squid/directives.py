@@ -74,7 +74,8 @@ _REFUSING_ADVICE: Final = advice_table(
 def note_unconverted_directives(source: SquidFile) -> None:
     """Add a note on each unconverted directive, without its values, which may be secret."""
     for line in source.lines:
-        if source.used.is_marked(line):
+        if source.used.is_read(line):
+            source.report_left_over(line)
             continue
         # With these values a directive refuses nothing: it is unlimited, off, or decrypts no
         # tunnel.

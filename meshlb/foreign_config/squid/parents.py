@@ -11,10 +11,10 @@ those for which that is `possible`. Both are an OR of alternatives, each an AND 
 from typing import Final
 from urllib.parse import unquote
 
-from meshlb.foreign_config.draft import Draft, Options, Row, is_valid_option, to_label
+from meshlb.foreign_config.draft import Draft, Options, Row, is_valid_option, to_label, unique_label
 from meshlb.foreign_config.notes import NO_CACHE_ADVICE, NO_COUNTERPART
 from meshlb.foreign_config.squid.access import AccessRows, has_networks
-from meshlb.foreign_config.squid.acls import Acls, is_domain
+from meshlb.foreign_config.squid.acls import ACCESS_SHAPE, Acls, is_domain
 from meshlb.foreign_config.squid.request_sets import (
     EVERYTHING,
     NOTHING,
@@ -60,7 +60,7 @@ def read_parents(source: SquidFile, acls: Acls, access: AccessRows, draft: Draft
     """
     rows = []
     with_parent = NOTHING
-    for line in source.lines_named("cache_peer"):
+    for line in source.lines_named("cache_peer", shape=r"\S+ \S+ \S+ \d+(?: .*)?"):
         # The line is `cache_peer HOST TYPE HTTP_PORT ICP_PORT OPTION[=VALUE]...`.
         peer_options = dict(word.partition("=")[::2] for word in line.words[4:])
         parent = _parent_of(line, peer_options, draft)
@@ -82,8 +82,8 @@ def read_parents(source: SquidFile, acls: Acls, access: AccessRows, draft: Draft
             draft.notes.add(line.place, f"the rules for cache_peer {name}", advice)
         rows.append(Row(line.place, parent))
 
-    always_lines = source.lines_named("always_direct")
-    never_lines = source.lines_named("never_direct")
+    always_lines = source.lines_named("always_direct", shape=ACCESS_SHAPE)
+    never_lines = source.lines_named("never_direct", shape=ACCESS_SHAPE)
     always_direct = acls.allowed_by(always_lines)
     never_direct = acls.allowed_by(never_lines)
     if never_lines:
@@ -142,7 +142,10 @@ def _parent_of(line: SquidLine, peer_options: dict[str, str], draft: Draft) -> O
         advice = "set `credentials_file` of the parent; --output writes it for a NAME:PASSWORD"
         draft.notes.add(line.place, f"the login of {description}", advice)
         return {"url": url}
-    file = f"{to_label(peer_options.get('name', host))}-{port}.login"
+    stem = to_label(f"{peer_options.get('name', host)}-{port}")
+    if draft.files.get(f"{stem}.login", f"{login}\n") != f"{login}\n":  # Another parent has it.
+        stem = unique_label(stem, [name.removesuffix(".login") for name in draft.files])
+    file = f"{stem}.login"
     draft.files[file] = f"{login}\n"
     return {"url": url, "credentials_file": file}
 
@@ -150,15 +153,15 @@ def _parent_of(line: SquidLine, peer_options: dict[str, str], draft: Draft) -> O
 def _requests_for_parent(name: str, source: SquidFile, acls: Acls) -> RequestSet:
     """Return the requests that may use the parent with this name."""
 
-    def lines_of(directive: str) -> list[SquidLine]:
+    def lines_of(directive: str, shape: str) -> list[SquidLine]:
         return [
             line
-            for line in source.lines_named(directive)
+            for line in source.lines_named(directive, shape=rf"\S+ {shape}")
             if "".join(line.words[:1]).lower() == name
         ]
 
-    access_lines = lines_of("cache_peer_access")
-    domains = [word for line in lines_of("cache_peer_domain") for word in line.words[1:]]
+    access_lines = lines_of("cache_peer_access", ACCESS_SHAPE)
+    domains = [word for line in lines_of("cache_peer_domain", ".+") for word in line.words[1:]]
     # As in an access list, the first domain that matches decides, and the default is the opposite
     # of the last one. A `!` excludes a domain.
     accepted = EVERYTHING if not domains or domains[-1].startswith("!") else NOTHING

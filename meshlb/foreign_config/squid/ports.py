@@ -8,7 +8,7 @@ from meshlb.foreign_config.draft import Draft, ListenerDraft, LostRule
 from meshlb.foreign_config.notes import NO_COUNTERPART
 from meshlb.foreign_config.source import SourceLine
 from meshlb.foreign_config.squid.access import AccessRows
-from meshlb.foreign_config.squid.acls import Acls
+from meshlb.foreign_config.squid.acls import ACCESS_SHAPE, Acls
 from meshlb.foreign_config.squid.directives import note_unconverted_directives
 from meshlb.foreign_config.squid.parents import read_parents
 from meshlb.foreign_config.squid.request_sets import EVERYTHING, AclTest, RequestSet
@@ -19,6 +19,13 @@ _NON_FORWARD_MODES: Final = frozenset(
     {"intercept", "transparent", "tproxy", "accel", "vhost", "vport", "defaultsite"}
 )
 """The options that make a port an intercepting or a reverse proxy, which is not converted."""
+
+_NON_REFUSING_OPTIONS: Final = """
+    cafile capath cert cipher connection-auth default-ca dh dhparams disable-pmtu-discovery
+    dynamic_cert_mem_cache_size generate-host-certificates ignore-cc key no-npn options ssl-bump
+    sslcontext sslflags tcpkeepalive version worker-queues
+"""
+"""The options of a port that keep no client out. Any other one that is not converted closes it."""
 
 _SQUID_DEFAULTS: Final = {
     "any address as a destination": (
@@ -78,12 +85,20 @@ def _read_port(line: SquidLine, source: SquidFile, users: SquidUsers, draft: Dra
     listener = draft.add_listener(line.place, f"proxy-{bind.port}", bind, title, **options)
     if port_options.pop("require-proxy-header", None) is not None:
         _expect_proxy_header(
-            listener, acls.allowed_by(source.lines_named("proxy_protocol_access")), draft
+            listener,
+            acls.allowed_by(source.lines_named("proxy_protocol_access", shape=ACCESS_SHAPE)),
+            draft,
         )
     if line.name == "https_port":
         _read_tls_options(listener, port_options, source)
+    if len({word.partition("=")[0] for word in line.words}) < len(line.words):
+        draft.notes.add_for_line(line, "has an option twice, and only its last value is converted")
     for key in port_options:
-        draft.notes.add(line.place, f"{key} of {line.name}", NO_COUNTERPART)
+        subject = f"{key} of {line.name}"
+        if key in _NON_REFUSING_OPTIONS.split():
+            draft.notes.add(line.place, subject, NO_COUNTERPART)
+        else:
+            draft.lost.append(LostRule(line.place, subject, NO_COUNTERPART, lambda: [listener]))
 
 
 def _expect_proxy_header(listener: ListenerDraft, allowed: RequestSet, draft: Draft) -> None:

@@ -9,15 +9,12 @@ from pathlib import Path
 from typing import Final
 
 from meshlb.foreign_config.draft import Draft, LostRule
-from meshlb.foreign_config.notes import UsedLines
 from meshlb.foreign_config.source import SourceLine, UnreadableError, copies_of, read_text
+from meshlb.foreign_config.words import UsedWords
 from meshlb.records import dataclass
 
 INCLUDES_MAX: Final = 200
 """The most files that may be included; more are taken to mean that the includes form a loop."""
-
-_DEBIAN_INCLUDE_FOLDER: Final = Path("/etc/squid/conf.d")
-"""The folder that Debian's `squid.conf` includes; the package puts no access rule there."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,28 +40,38 @@ class SquidFile:
     """The directives of a `squid.conf`, with those of the files that it includes.
 
     Attributes:
-        used: the lines that a module has asked for with `lines_named`; the others will get a note.
+        used: the words that a module has taken with `lines_named`; the others will get a note.
     """
 
     def __init__(self, text: str, start: SourceLine, draft: Draft) -> None:
         self._draft = draft
         self.notes = draft.notes
-        self.used = UsedLines()
+        self.used = UsedWords()
         self._folder = Path(start.file).absolute().parent
         self._included_count = 0
         self._if_depth = 0
         self.lines = list(self._parse(text, start.file))
 
-    def lines_named(self, *names: str) -> list[SquidLine]:
-        """Return the directives with one of these names, in order, and mark them as used."""
+    def lines_named(self, *names: str, shape: str = ".*") -> list[SquidLine]:
+        """Return the directives with one of these names, in order, and take their words.
+
+        `shape` has the words that the caller converts, unless it accounts for each word itself.
+        """
         found = [line for line in self.lines if line.name in names]
-        self.used.mark(*found)
+        for line in found:
+            self.used.take(line, f"^(?:{shape})")
         return found
 
     def fail_closed(self, source_line: SourceLine, option: str, advice: str) -> None:
         """Record `option` as a lost access rule, so that all listeners will refuse everybody."""
         self._draft.lost.append(
             LostRule(source_line, option, advice, lambda: self._draft.listeners)
+        )
+
+    def report_left_over(self, line: SquidLine) -> None:
+        """Close all listeners if `line` has words that nothing has converted."""
+        self.used.report_left_over(
+            line, self._draft, lambda: self._draft.listeners, subject=line.name
         )
 
     def resolve_path(self, name: str) -> Path:
@@ -117,10 +124,8 @@ class SquidFile:
         if not names:
             advice = "matches no file here: if it did for Squid, import it there"
             # A folder that is missing or unreadable here may have had access rules for Squid.
-            is_folder_readable = os.access(self.resolve_path(str(pattern.parent)), os.R_OK)
-            if is_folder_readable or pattern.parent == _DEBIAN_INCLUDE_FOLDER:
-                # `exposes` warns that clients whom Squid refused may now get through.
-                self.notes.add_for_line(line, advice, exposes=not is_folder_readable)
+            if os.access(self.resolve_path(str(pattern.parent)), os.R_OK):
+                self.notes.add_for_line(line, advice)
             else:
                 self.fail_closed(line.place, line.text, advice)
         self._included_count += len(names)

@@ -1,5 +1,6 @@
 """Turns the password file of Squid's `auth_param` into the listener's `users_file`."""
 
+import re
 from pathlib import Path
 from typing import Final
 
@@ -11,8 +12,10 @@ from meshlb.foreign_config.squid.syntax import SquidFile, SquidLine
 PLACEHOLDER_FILE: Final = "squid.users"
 """The name of the file without real users that is written if Squid's users cannot be converted."""
 
-_SETTINGS_WITHOUT_NOTE: Final = ("children", "credentialsttl", "keep_alive", "casesensitive")
-"""The settings of `auth_param` that get no note of their own."""
+_SETTING_WITHOUT_NOTE: Final = re.compile(
+    r"\S+ (?:children \d+(?: \w+=\d+)*|credentialsttl \d+ \w+|(?:casesensitive|keep_alive) \w+)"
+)
+"""Matches the settings of `auth_param` that get no note of their own."""
 
 
 class SquidUsers:
@@ -34,7 +37,7 @@ class SquidUsers:
             # For example: `auth_param basic program .../basic_ncsa_auth /etc/squid/users`.
             if line.words[1:2] == ("program",):
                 errors[line] = self._read_password_file(line, source)
-            elif not line.words[1:] or line.words[1] not in _SETTINGS_WITHOUT_NOTE:
+            elif not _SETTING_WITHOUT_NOTE.fullmatch(" ".join(line.words)):
                 draft.notes.add_for_line(
                     line, "meshlb asks for Basic logins with a realm of its own"
                 )

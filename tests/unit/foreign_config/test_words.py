@@ -1,7 +1,10 @@
+import pytest
+
 from meshlb.foreign_config.draft import Draft
 from meshlb.foreign_config.haproxy.syntax import Line
 from meshlb.foreign_config.source import SourceLine
 from meshlb.foreign_config.words import UsedWords
+from tests.unit.migration.importing import HAPROXY, imported
 
 
 def line_of(*words: str) -> Line:
@@ -40,3 +43,44 @@ def test_a_left_over_word_fails_a_strict_import_and_may_close_its_place() -> Non
     assert [rule.instead for rule in draft.lost] == [
         "`new` is not converted in this line, and may restrict access"
     ]
+
+
+SQUID = "http_port 3128\n%s\nhttp_access allow all\n"
+KEEPALIVED = "virtual_server 10.0.0.9 80 {\n real_server 10.0.0.1 80 {\n %s\n }\n}"
+WITH_CHECK = HAPROXY % "" + "server s2 10.0.0.2:80 check\noption httpchk\n%s"
+
+
+@pytest.mark.parametrize(
+    ("template", "line", "closes"),
+    [
+        (HAPROXY, "maxconn 5 new", False),
+        (HAPROXY, "timeout client 5s new", False),
+        (HAPROXY, "http-request deny new if { path /a }", True),
+        (HAPROXY, "http-request allow new\nhttp-request deny", True),
+        (HAPROXY, "http-request redirect location /a new if { path /b }", True),
+        (HAPROXY, "http-request set-header A b new", True),
+        (HAPROXY, "use_backend app new if { path /a }", True),
+        (HAPROXY, "stats auth ann:secret new", True),
+        (HAPROXY, "bind :81 verify new", True),
+        (WITH_CHECK, "cookie ID insert new", False),
+        (WITH_CHECK, "balance uri new", False),
+        (WITH_CHECK, "stick on src new", False),
+        (WITH_CHECK, "server s3 10.0.0.3:80 weight new", False),
+        (WITH_CHECK, "http-check connect ssl sni new", False),
+        (WITH_CHECK, "http-check expect ok-status new status 200", False),
+        (WITH_CHECK, "userlist a\nuser ann insecure-password secret new", False),
+        (WITH_CHECK, "frontend b new\nbind :81\ndefault_backend app", True),
+        (SQUID, "always_direct new all", True),
+        (SQUID, "http_port 3129 new", True),
+        (KEEPALIVED, "weight 2 new", False),
+        (KEEPALIVED, "TCP_CHECK {\n new 1\n}", False),
+    ],
+)
+def test_an_unknown_word_gets_a_note_and_closes_what_it_may_restrict(
+    template: str, line: str, closes: bool
+) -> None:
+    text = template % line
+    notes = "\n".join(imported(text).notes.lines())
+    assert "new" in notes
+    assert "secret" not in notes
+    assert ("CLOSED NOW" in notes) == closes

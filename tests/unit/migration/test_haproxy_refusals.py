@@ -265,14 +265,14 @@ def test_certificates_are_needed_as_before(tmp_path: Path) -> None:
     assert found["pool"]["app"]["tls"] == {"ca": str(tmp_path / "authority.pem")}
 
 
-def test_a_missing_revocation_list_closes_a_listener_and_that_of_backends_is_noted(
+def test_a_missing_revocation_list_of_clients_or_backends_closes_its_place(
     tmp_path: Path,
 ) -> None:
     server = "verify required ca-file authority.pem crl-file revoked.pem"
     with pytest.raises(UnreadableError, match="revocation list of clients"):
         with_certificates(tmp_path, "required crl-file revoked.pem", server)
     _, (note,) = with_certificates(tmp_path, "required", server)
-    assert "OPEN NOW: crl-file revoked.pem" in note
+    assert "CLOSED NOW: crl-file revoked.pem" in note
 
 
 def test_one_verified_server_has_all_of_its_pool_verified(tmp_path: Path) -> None:

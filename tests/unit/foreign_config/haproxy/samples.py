@@ -25,7 +25,7 @@ userlist staff
     group admins users ali
     group readers
     user ali password {SHA}
-    user bo insecure-password "pa$word" groups readers
+    user bo insecure-password 'pa$word' groups readers
     user old password JlKBx groups readers
     user env insecure-password "${{NOT_THERE}}"
 userlist others

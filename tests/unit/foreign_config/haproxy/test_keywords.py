@@ -36,7 +36,7 @@ stick on src if HTTP_1.0; compression direction request
 acl a path /a; backlog; cookie SRV insert; default_backend app; hash-type consistent; log global;
 retries 3; stick store-response res.cook(a); stick-table type ip size 1m expire 30m
 [option carried]
-forwardfor header X-C; http-buffer-request; httpchk GET /up; redis-check; smtpchk; ssl-hello-chk
+forwardfor header X-C; http-buffer-request; httpchk GET /up; redis-check; smtpchk; ssl-hello-chk;
 mysql-check
 [option closed]
 checkcache
@@ -63,9 +63,9 @@ accept; allow; sc-add-gpc; set-log-level; set-var; track-sc0; wait-for-handshake
 [bind carried]
 accept-proxy; maxconn
 [bind closed]
-interface; namespace; crt-list; tcp-md5sig
+interface; namespace; tcp-md5sig
 [bind noted]
-strict-sni; accept-netscaler-cip; ca-ignore-err; ca-sign-file; crt; crt-ignore-err;
+strict-sni; accept-netscaler-cip; ca-ignore-err; ca-sign-file; crt; crt-list; crt-ignore-err;
 default-crt; force-sslv3; force-tlsv10; force-tlsv11; generate-certificates; no-tlsv13;
 quic-cc-algo; quic-force-retry; quic-socket; ssl; transparent; ciphers; no-tls-tickets
 [bind silent]
@@ -107,7 +107,13 @@ OF_BACKENDS = re.compile(
     r"checkcache|external|[\w-]+chk|\w+-check)|persist|retr|server|source|srvtcpka|stick|use-fcgi-app|"
     r"use-server"
 )
+ARGUMENTS = {"accept": "", "allow": "", "redirect": "location /x"} | dict.fromkeys(
+    ("del-header", "set-path", "set-pathq", "set-uri"), "x"
+)
 VALUES = {
+    "alpn": "http/1.1",
+    "ssl-min-ver": "TLSv1.2",
+    "verify": "none",
     "inter": "5s",
     "port": "80",
     "weight": "5",
@@ -125,7 +131,7 @@ def converted(**lines: str) -> Conversion:
 def lines_with(place: str, keyword: str) -> dict[str, str]:
     """The keyword where it belongs, with a value where it needs one."""
     if place == "http-request":
-        return {"frontend": f"http-request {keyword} x y if HTTP_1.0"}
+        return {"frontend": f"http-request {keyword} {ARGUMENTS.get(keyword, 'x y')} if HTTP_1.0"}
     if place in ("bind", "server"):
         needs_value = keyword in (BIND_WITH_VALUE if place == "bind" else SERVER_WITH_VALUE)
         return {place: f"{keyword} {VALUES.get(keyword, '3')}" if needs_value else keyword}

@@ -2,31 +2,42 @@
 
 import pytest
 
-from tests.unit.migration.importing import HAPROXY, imported
+from tests.unit.migration.importing import HAPROXY, http_answer, imported, served
 
 DELETE = "http-request del-header X-Role"
 
 
 @pytest.mark.parametrize(
-    ("in_frontend", "in_backend", "is_open"),
+    ("in_frontend", "in_backend", "fate"),
     [
-        ("", f"{DELETE} unless {{ src 10.0.0.0/8 }}", True),
-        ("", "http-request set-header X-Role guest unless { src 10.0.0.0/8 }", True),
-        (f"{DELETE} unless {{ dst 10.0.0.1 }}", "", True),
-        (f"{DELETE} -m beg if {{ path_beg /a }}", "", True),
-        ("http-request set-header X-Role %[var(txn.role)] if { path_beg /a }", "", True),
-        (DELETE, "http-request set-header X-Role staff if { src 10.0.0.0/8 }", False),
-        ("", "http-request set-header Accept text/html if { path_beg /a }", False),
-        ("", "http-request set-header X-Forwarded-Ssl on if { path_beg /a }", False),
-        ("", "http-response set-header X-Role a if { src 10.0.0.0/8 }", False),
+        ("", f"{DELETE} unless {{ src 10.0.0.0/8 }}", "removed"),
+        ("", "http-request set-header X-Role guest unless { src 10.0.0.0/8 }", "removed"),
+        (f"{DELETE} unless {{ dst 10.0.0.1 }}", "", "removed"),
+        ("http-request set-header X-Role %[var(txn.role)] if { path_beg /a }", "", "removed"),
+        (f"{DELETE} -m beg if {{ path_beg /a }}", "", "closed"),
+        (f"{DELETE} -m beg", "", "closed"),
+        ("", f"{DELETE} -m reg", "closed"),
+        (f"{DELETE}\nhttp-request set-header X-Admin 1 if {{ hdr(X-Role) a }}", "", "closed"),
+        ("", "http-request set-header Accept text/html if { path_beg /a }", "passed"),
+        ("", "http-request set-header X-Forwarded-Ssl on if { path_beg /a }", "passed"),
+        ("", "http-response set-header X-Role a if { src 10.0.0.0/8 }", "passed"),
     ],
 )
-def test_a_lost_edit_that_overwrote_the_value_of_a_client_is_open_now(
-    in_frontend: str, in_backend: str, is_open: bool
+def test_a_lost_edit_lets_no_client_set_a_header_that_haproxy_overwrote(
+    in_frontend: str, in_backend: str, fate: str
 ) -> None:
-    notes = imported(HAPROXY % in_frontend + in_backend).notes
-    assert notes.has_losses
-    assert any("OPEN NOW" in note for note in notes.lines()) == is_open
+    found = imported(HAPROXY % in_frontend + in_backend)
+    assert found.notes.has_losses
+    if http_answer(served(found), "x", "/") == "403":
+        assert fate == "closed"
+    else:
+        assert fate == ("removed" if 'remove_request = ["X-Role"]' in found.text else "passed")
+
+
+def test_a_redirect_to_https_by_a_forwarded_scheme_is_kept() -> None:
+    found = imported(HAPROXY % "redirect scheme https if !{ hdr(X-Forwarded-Proto) https }")
+    assert http_answer(served(found), "x", "/a") == "https://x/a"
+    assert "`trusted_proxies`" in "".join(found.notes.lines())
 
 
 LISTEN = """

@@ -219,3 +219,9 @@ def test_no_option_cancels_an_inherited_option() -> None:
 )
 def test_round_robin_is_named_in_a_pool_with_sticky_rules(lines: str, balance: str | None) -> None:
     assert pool("web", lines).get("balance") == balance
+
+
+def test_a_path_after_the_port_of_a_server_is_ignored_as_in_haproxy() -> None:
+    found = imported("listen a\n bind :80\n server s app.example:8443/path\n")
+    assert '"app.example:8443"' in found.text
+    assert not found.notes

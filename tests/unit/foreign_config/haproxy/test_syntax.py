@@ -10,6 +10,7 @@ from meshlb.foreign_config.haproxy.syntax import (
     seconds_of,
     sections_of,
     split_words,
+    unset_variables_in,
 )
 from meshlb.foreign_config.notes import Notes
 from meshlb.foreign_config.source import SourceLine, UnreadableError
@@ -28,6 +29,29 @@ from meshlb.foreign_config.source import SourceLine, UnreadableError
 )
 def test_words_are_those_that_haproxy_reads(raw: str, words: list[str]) -> None:
     assert split_words(raw) == words
+
+
+@pytest.mark.parametrize(
+    ("raw", "word", "unresolved"),
+    [
+        ('x "$SET"', "$OTHER", []),
+        ('x "${NONE-a}"', "a", []),
+        ('x "$NONE"', "$NONE", ["NONE"]),
+        ('x "${.LINE}"', "${.LINE}", [".LINE"]),
+        ("x ${SET}", "${SET}", ["SET"]),
+        ("x ann:$SET", "ann:$SET", ["SET"]),
+        ("x '${SET}'", "${SET}", []),
+        (r'x "\${SET}"', "${SET}", []),
+        ("x $6$SALT$HASH", "$6$SALT$HASH", []),
+        ("bind :$SET", ":$OTHER", []),
+        (r"x \xc3\xa9", "é", []),
+    ],
+)
+def test_variables_and_escapes_are_resolved_once(
+    raw: str, word: str, unresolved: list[str]
+) -> None:
+    words = split_words(raw, {"SET": "$OTHER", "OTHER": "again"})
+    assert (words[1], unset_variables_in(words)) == (word, unresolved)
 
 
 def test_sections_know_their_name_and_their_defaults() -> None:
