@@ -123,6 +123,7 @@ class PoolDraft:
     options: Options = field(default_factory=dict)
     backends: list[Row] = field(default_factory=list)
     tables: set[str] = field(default_factory=set)
+    _backend_names: set[str] = field(default_factory=set)
 
     @property
     def is_served(self) -> bool:
@@ -154,14 +155,13 @@ class PoolDraft:
 
     def add_backend(self, place: SourceLine, address: Address, **options: Any) -> None:
         """Add a backend with a unique name: the `name` in `options`, or else its host."""
-        used_names = {row.options["name"] for row in self.backends}
+        used_names = self._backend_names
         name = options.pop("name", "") or address.host
         # Several backends on one host are told apart by their port.
         if to_label(name) in used_names and to_label(name) == to_label(address.host):
             name = f"{name}-{address.port}"
-        self.backends.append(
-            Row(place, {"name": unique_label(name, used_names), "address": str(address), **options})
-        )
+        used_names.add(name := unique_label(name, used_names))
+        self.backends.append(Row(place, {"name": name, "address": str(address), **options}))
 
 
 @dataclass(slots=True)
@@ -310,6 +310,7 @@ class Draft:
     mapped_ipv4_binds: set[Address] = field(default_factory=set)
     is_part: bool = False
     lost: list[LostRule] = field(default_factory=list)
+    _listener_names: set[str] = field(default_factory=set)
 
     def fail_closed(self, line: SourceText, advice: str, get_affected: AffectedGetter) -> None:
         """Record `line` as a lost access rule, so that the affected requests will be refused."""
@@ -330,7 +331,8 @@ class Draft:
         self, place: SourceLine, name: str, bind: Address, title: str, **options: Any
     ) -> ListenerDraft:
         """Add a listener; its name is made valid and unique."""
-        name = unique_label(name, [listener.name for listener in self.listeners])
+        name = unique_label(name, self._listener_names)
+        self._listener_names.add(name)
         self.listeners.append(ListenerDraft(place, name, bind, title, options))
         return self.listeners[-1]
 
@@ -345,10 +347,14 @@ class Draft:
 
         `directory` is the folder of the new file, from which relative paths of certificates start.
         """
+        listeners_by_pool: dict[str, list[ListenerDraft]] = {}
+        for listener in self.listeners:
+            for name in pools_of(listener):
+                listeners_by_pool.setdefault(name, []).append(listener)
         for pool in self.pools.values():
             self._drop_invalid_sticky_rules(pool)
             self._name_round_robin(pool)
-            self._set_mapped_ipv4(pool)
+            self._set_mapped_ipv4(pool, listeners_by_pool.get(pool.name, ()))
             self._scale_weights(pool)
         self.pools = {name: pool for name, pool in self.pools.items() if pool.is_served}
         if not self.is_part:
@@ -479,7 +485,7 @@ class Draft:
                 advice += "; clients may get another backend than at the old proxy"
             self.notes.add(pool.place, pool.title, advice)
 
-    def _set_mapped_ipv4(self, pool: PoolDraft) -> None:
+    def _set_mapped_ipv4(self, pool: PoolDraft, listeners: Iterable[ListenerDraft]) -> None:
         """Set `mapped_ipv4` if the old proxy hashed IPv4 clients as `::ffff:a.b.c.d`."""
         old_proxy = pool.options.get("old_proxy", {})
         if "hash" not in old_proxy or old_proxy.get("hash_of") == "key":
@@ -490,13 +496,8 @@ class Draft:
             listener.bind in self.mapped_ipv4_binds
             # With these options, a client's address comes from a proxy in front.
             and not listener.options.keys() & {"proxy_protocol", "trusted_proxies"}
-            for listener in self.listeners
+            for listener in listeners
             if ":" not in listener.bind.host
-            and pool.name
-            in (
-                listener.options.get("pool"),
-                *(route.options.get("pool") for route in listener.routes),
-            )
         }
         old_proxy["mapped_ipv4"] = is_mapped_values == {True}
         if old_proxy["mapped_ipv4"] and old_proxy["hash"] == "nginx":

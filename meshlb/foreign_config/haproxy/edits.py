@@ -41,10 +41,11 @@ from meshlb.foreign_config.routing.criteria import (
     Case,
     Condition,
     all_of,
+    intersect_cases,
     sorted_criteria,
 )
 from meshlb.foreign_config.routing.expressions import path_expression
-from meshlb.foreign_config.routing.ordered_rules import OrderedRules
+from meshlb.foreign_config.routing.ordered_rules import CaseIndex, OrderedRules
 from meshlb.foreign_config.routing.path_prefixes import prefixes_of, prefixes_to_strip
 from meshlb.foreign_config.source import SourceLine
 from meshlb.records import dataclass
@@ -107,7 +108,7 @@ class ListenerEdits:
         converted as those of a backend.
         """
         rewrites = [line for line in self.frontend.lines if path_rewrite_of(line) is not None]
-        other_lines = [line for line in self.frontend.lines if line not in rewrites]
+        other_lines = [line for line in self.frontend.lines if path_rewrite_of(line) is None]
         is_path_read = any(
             self.conditions.tests_path(line, self.frontend)
             or ("redirect" in line.words[:2] and self.conditions.of(line, self.frontend))
@@ -213,13 +214,15 @@ class ListenerEdits:
         backend_rules = [
             (rule, backend) for rule in backend.rules if rule.place not in self.frontend_positions
         ]
+        if backend is not self.frontend and not any(self.header_edit(*it) for it in backend_rules):
+            return  # The caller compares the frontend's rules with each other only once.
         # A response passes the backend's rules first.
         for keyword, rules in (
             ("http-request", [*frontend_rules, *backend_rules]),
             ("http-response", [*backend_rules, *frontend_rules]),
         ):
-            # For each header, the edits so far: (precedence in meshlb, value, condition).
-            edits_by_name: dict[str, list[tuple[int, str, Condition]]] = {}
+            # For each header, the cases of its edits so far, with (precedence in meshlb, value).
+            edits_by_name: dict[str, CaseIndex[tuple[int, str]]] = {}
             for rule, section in rules:
                 edit = self.header_edit(rule, section) if rule.words[0] == keyword else None
                 if not edit:
@@ -234,18 +237,20 @@ class ListenerEdits:
                     precedence = 3
                 else:
                     precedence = 1 if section is self.frontend else 2
-                earlier_edits = edits_by_name.setdefault(name.lower(), [])
+                earlier_edits = edits_by_name.setdefault(name.lower(), CaseIndex())
                 # These are the precedences of the other values that the same message may get.
                 rivals = [
                     other
-                    for other, other_value, where in earlier_edits
-                    if other_value not in ("", value) and all_of([where, condition])
+                    for case in condition
+                    for _, where, (other, other_value) in earlier_edits.near(case)
+                    if other_value not in ("", value) and intersect_cases(where, case)
                 ]
                 if header_fields.replaces_values(action, name) and {*rivals} - {precedence}:
                     self.draft.notes.add_for_line(rule, _ADDED_VALUE_ADVICE)
                 elif any(other > precedence for other in rivals):
                     self.draft.notes.add_for_line(rule, _OVERRIDDEN_EDIT_ADVICE)
-                earlier_edits.append((precedence, value, condition))
+                for case in condition:
+                    earlier_edits.append(case, (precedence, value))
 
     def edit_headers(self, line: Line, options: Options, section: ProxySection) -> None:
         """Convert a line that sets or removes a header field; do nothing for any other line.

@@ -211,8 +211,9 @@ class ListenerRoutes:
         }
 
         # First come the frontend's edits of headers, which the routes below inherit.
+        postponed = set(self._edits.frontend_rewrites)
         for line in self.frontend.lines:
-            if line.words[0] in SWITCHING_RULES or line in self._edits.frontend_rewrites:
+            if line.words[0] in SWITCHING_RULES or line in postponed:
                 continue  # These are converted below, with their backends.
             # Only a `listen` has a pool; its rewrites are converted as those of a backend.
             if not self.frontend.pool and path_rewrite_of(line) is not None:
@@ -254,10 +255,8 @@ class ListenerRoutes:
                 for rule in self.frontend.rules
                 if self._edits.header_edit(rule, self.frontend)
             ]
-            for name in backend_names or [self.frontend.name]:
-                self._edits.note_reordered_header_edits(
-                    edits, self.backends.get(name, self.frontend)
-                )
+            for section in (self.frontend, *(self.backends[name] for name in backend_names)):
+                self._edits.note_reordered_header_edits(edits, section)
 
     def _note_choices_by_port(self) -> None:
         """Add a note on each `use_backend` whose requests an earlier rule for another port gets."""
@@ -292,7 +291,10 @@ class ListenerRoutes:
         rule_positions = {target.place for _, target in self.rules.routes}
         comments = {
             line.place: _comment_of(line, section.acls)
-            for section in (self.frontend, *self.backends.values())
+            for section in (
+                self.frontend,
+                *(self.backends[name] for name in self._reachable_backends()),
+            )
             for line in section.lines
             if line.place in rule_positions
         }

@@ -12,6 +12,7 @@ evaluates together, such as all `http-request` lines; phases are numbered in the
 import re
 from collections.abc import Sequence
 from dataclasses import field, replace
+from operator import attrgetter
 from typing import Final
 
 from meshlb.core.protocols.http.placeholders import HOST
@@ -74,7 +75,9 @@ class ProxySection:
         pool: the name of the pool that was made of its servers; empty for a frontend.
         can_serve: whether it has anything to pass requests to; an empty backend only answers 503.
         rules: its rules, in the order of evaluation.
-        request_edits: the rules that change the request or the client's address for later rules.
+        request_edits: the rules that change the request for later rules.
+        address_edits: the rules that change the client's address for later rules.
+        edited_tests: finds the tests whose results any of the `request_edits` may change.
     """
 
     name: str
@@ -84,12 +87,15 @@ class ProxySection:
     can_serve: bool = False
     rules: list[Line] = field(init=False)
     request_edits: list[Line] = field(init=False)
+    address_edits: list[Line] = field(init=False)
+    edited_tests: re.Pattern[str] = field(init=False)
 
     def __post_init__(self) -> None:
         self.rules = access.rules_in_evaluation_order(self.lines)
-        self.request_edits = [
-            rule for rule in self.rules if access.tests_affected_by(rule) or _sets_address(rule)
-        ]
+        self.request_edits = [*filter(access.tests_affected_by, self.rules)]
+        self.address_edits = [*filter(_sets_address, self.rules)]
+        regexes = {*map(access.tests_affected_by, self.request_edits)}
+        self.edited_tests = re.compile(f"(?im){'|'.join(regexes) or '(?!)'}")
 
     @property
     def is_http(self) -> bool:
@@ -127,7 +133,7 @@ class RuleConditions:
         # `tcp-request connection` rules run before the PROXY header is read, so their `src` is the
         # proxy in front, and not the client that routes see.
         sees_front_proxy = has_proxy_header and line.first_argument == "connection"
-        if sees_front_proxy or any(map(_sets_address, self.edits_before(line, section))):
+        if sees_front_proxy or self.edits_before(line, section, of_address=True):
             context = replace(context, src_is_client=False)
         if has_proxy_header and context.match_effect != NEUTRAL:
             # The PROXY header replaces `dst_port` too, so access must not depend on our own port.
@@ -141,16 +147,20 @@ class RuleConditions:
             self.draft.notes.add_for_line(line, _PROXY_PORT_ADVICE)
         return condition_of(line.condition_words, section.acls, context)
 
-    def edits_before(self, line: Line, section: ProxySection) -> dict[Line, ProxySection]:
-        """Return the edits that a request has passed when it reaches `line`, and their sections."""
+    def edits_before(
+        self, line: Line, section: ProxySection, *, of_address: bool = False
+    ) -> dict[Line, ProxySection]:
+        """Return the edits that a request has passed when it reaches `line`, and their sections.
+
+        These are edits of the request, or with `of_address`, of the client's address.
+        """
+        edits_of = attrgetter("address_edits" if of_address else "request_edits")
         # A request that reaches a backend has passed all edits of the frontend.
-        edits = (
-            {}
-            if section is self.frontend
-            else dict.fromkeys(self.frontend.request_edits, self.frontend)
+        edits = dict.fromkeys(
+            () if section is self.frontend else edits_of(self.frontend), self.frontend
         )
         phase = access.rule_phase_of(line)
-        for edit in section.request_edits:
+        for edit in edits_of(section):
             is_later = edit.place.file == line.place.file and edit.place >= line.place
             # The edit runs first if it is in an earlier phase, or in the same one and not below
             # `line`.
@@ -166,12 +176,13 @@ class RuleConditions:
             condition for the requests that the edits may have changed.
         """
         tests = "\n".join(map(" ".join, tests_in([line], section.acls)))
+        if not any(owner.edited_tests.search(tests) for owner in (self.frontend, section)):
+            return "", NEVER
         unrelated_regexes = list[str]()
         relevant_regexes = list[str]()
         edited_requests = NEVER
         for edit, owner in self.edits_before(line, section).items():
-            if not (regex := access.tests_affected_by(edit)):
-                continue
+            regex = access.tests_affected_by(edit)
             if re.search(f"(?im){regex}", tests):
                 # The edit's own condition may see earlier edits. Like that of a `deny`, it may be
                 # converted to match too much, but not too little.

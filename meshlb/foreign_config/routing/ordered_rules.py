@@ -9,7 +9,8 @@ A condition is an OR of cases, each of which is an AND of criteria (see `criteri
 whatever the caller uses to describe what a route does with its requests.
 """
 
-from collections.abc import Callable, Iterator, Sequence
+import re
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import replace
 from typing import Final
 
@@ -31,6 +32,51 @@ _HostPath = tuple[str, str, bool]
 _HOST_PATH_OPTIONS: Final = frozenset(("host", "path"))
 
 
+class CaseIndex[Value]:
+    """A list of cases with their values, which quickly finds those that may overlap another case.
+
+    Large files have a rule for each host or folder. Without an index, comparing them all with each
+    other would take minutes.
+    """
+
+    def __init__(self, entries: Iterable[tuple[Case, Value]] = ()) -> None:
+        self._entries: list[tuple[Case, Value]] = []
+        self._numbers: dict[str, dict[str, list[int]]] = {}
+        """The indexes in `_entries` by host, and by first segment of the path; "" is for any."""
+        for case, value in entries:
+            self.append(case, value)
+
+    def append(self, case: Case, value: Value) -> None:
+        """Add a case at the end of the list."""
+        host, segment = _index_keys(case)
+        self._numbers.setdefault(host, {}).setdefault(segment, []).append(len(self._entries))
+        self._entries.append((case, value))
+
+    def near(self, case: Case, start: int = 0) -> list[tuple[int, Case, Value]]:
+        """Return the numbered entries, from the index `start` on, that may overlap `case`."""
+        host, segment = _index_keys(case)
+        numbers = (
+            number
+            for by_segment in _values_for(self._numbers, host)
+            for bucket in _values_for(by_segment, segment)
+            for number in bucket
+            if number >= start
+        )
+        return [(number, *self._entries[number]) for number in sorted(numbers)]
+
+
+def _index_keys(case: Case) -> tuple[str, str]:
+    """Return the host and the first segment of all paths of a case; "" if there are several."""
+    host, path, _ = _host_path_of(case)
+    segment = re.match(r"/([^/*%]+)(?:/|$)", path.lower())
+    return "" if "*" in host else host, segment[1] if segment else ""
+
+
+def _values_for[Value](table: dict[str, Value], key: str) -> Iterable[Value]:
+    """Return the values at `key` and at "", which stands for any key."""
+    return [table[each] for each in (key, "") if each in table] if key else table.values()
+
+
 class OrderedRules[Target]:
     """The rules of one listener, and the routes that they have produced so far.
 
@@ -42,7 +88,7 @@ class OrderedRules[Target]:
         """Start without rules; more than `cases_max` routes are an error."""
         self._cases_max = cases_max
         self.routes: list[tuple[Case, Target]] = []
-        self._changes: list[tuple[Case, TargetChange[Target]]] = []
+        self._changes = CaseIndex[TargetChange[Target]]()
         """The changes that `modify` has recorded, each with a case in which it applies."""
         self._routed_cases: set[Case] = set()
         self._fully_routed: set[_HostPath] = set()
@@ -52,7 +98,8 @@ class OrderedRules[Target]:
 
     def modify(self, condition: Condition, change: TargetChange[Target]) -> None:
         """Apply `change` to the targets of later rules, for the requests that meet `condition`."""
-        self._changes += [(case, change) for case in condition]
+        for case in condition:
+            self._changes.append(case, change)
 
     def add(
         self,
@@ -67,10 +114,10 @@ class OrderedRules[Target]:
         Raises:
             TooManyCasesError: the rules need too many routes.
         """
+        own_changes = CaseIndex(changes)
         for case in condition:
-            for route_case, route_target in _split_by_changes(
-                case, target, [*self._changes, *changes]
-            ):
+            parts = _split_by_changes([(case, target)], self._changes)
+            for route_case, route_target in _split_by_changes(parts, own_changes):
                 if self._is_shadowed(route_case):
                     # If the old rule ignored capitals, another spelling of the path may still get
                     # here.
@@ -144,22 +191,29 @@ def _covering_paths(path: str, *, is_exact: bool) -> Iterator[tuple[str, bool]]:
 
 
 def _split_by_changes[Target](
-    case: Case, target: Target, changes: Sequence[tuple[Case, TargetChange[Target]]]
+    routes: Sequence[tuple[Case, Target]], changes: CaseIndex[TargetChange[Target]]
 ) -> list[tuple[Case, Target]]:
-    """Split `case` by the conditions of `changes`; return each part with its changed target.
+    """Split `routes` by the conditions of `changes`; return each part with its changed target.
 
     The parts overlap, and the narrower ones come first, so that the first match is the right one.
     """
-    parts = [(case, target)]
-    for change_case, change in changes:
-        next_parts = []
-        for part, part_target in parts:
-            changed_target = change(part_target)
-            overlaps = intersect_cases(part, change_case) if changed_target != part_target else []
-            next_parts += [(overlap, changed_target) for overlap in overlaps]
-            if part not in overlaps:  # Some of its requests keep the unchanged target.
-                next_parts.append((part, part_target))
-        parts = next_parts
+    parts = []
+    # The unfinished parts, the next one last, each with the changes that it has yet to pass.
+    stack = [(case, target, iter(changes.near(case))) for case, target in reversed(routes)]
+    while stack:
+        part, target, pending = stack.pop()
+        for number, change_case, change in pending:
+            changed_target = change(target)
+            if changed_target != target and (overlaps := intersect_cases(part, change_case)):
+                if part not in overlaps:  # Some of its requests keep the unchanged target.
+                    stack.append((part, target, pending))
+                stack += [
+                    (overlap, changed_target, iter(changes.near(overlap, number + 1)))
+                    for overlap in reversed(overlaps)
+                ]
+                break
+        else:
+            parts.append((part, target))
         if len(parts) > CASES_MAX:
             raise TooManyCasesError
     return parts
