@@ -247,8 +247,8 @@ sim: $(STAMP)
 	$(BIN)/python -m tests.sim$(if $(DAYS),.days) $(if $(SEED),--seed $(SEED),--seeds $(or $(SEEDS),200)) \
 		$(if $(NODES),--nodes $(NODES)) $(if $(STEPS),--steps $(STEPS)) $(if $(ROLL),--roll $(ROLL)) $(if $(START),--start) $(if $(SICK),--sick) $(if $(WITNESS),--witness) $(if $(PARTIAL),--partial)
 
-# Compare imported configurations with HAProxy and nginx: PROXY=nginx SEED=7 SAMPLES=500;
-# ONLY=access or routing.
+# Compare imported configurations with HAProxy, nginx and Squid: PROXY=nginx SEED=7 SAMPLES=500;
+# ONLY=access, edits, received or routing.
 beside: $(STAMP)
 	$(BIN)/python -m tests.peers.beside $(PROXY) $(if $(SEED),--seed $(SEED)) --samples $(or $(SAMPLES),500) $(if $(ONLY),--only $(ONLY))
 

@@ -31,8 +31,8 @@ _OTHER_ADDRESS_ADVICE: Final = (
 )
 
 _CHECK_SHAPE: Final = (
-    r"^option (?:httpchk(?: \S+){0,3}|redis-check|smtpchk(?: \S+ \S+)?|ssl-hello-chk"
-    r"|mysql-check(?: user \S+(?: post-41)?)?)"
+    r"^option (?:httpchk(?: \S+ \S+ HTTP/1\.[01]\S*|(?: \S+){0,2})|redis-check|ssl-hello-chk"
+    r"|smtpchk(?: \S+ \S+)?|mysql-check(?: user \S+(?: post-41)?)?)"
     r"|^\w+-check (?:comment \S+|connect(?: (?:addr \S+|default|linger|port \d+|send-proxy|ssl))*"
     r"|expect(?: (?:comment|min-recv|on-error|on-success|status-code) \S+)*(?: !)? \S+ \S+"
     r"|(?<=http-check )send(?: (?:(?:body|uri)(?:-lf)? \S+|hdr \S+ \S+|meth \S+|ver HTTP/1\.[01]))*"
@@ -174,7 +174,9 @@ def read_checks(
     ]
     _place_health_options(by_server, pool)
     if any(
-        options.get("scheme") == "https" and server.params.get("verify", "none") != "none"
+        options.get("scheme") == "https"
+        and server.params.get("verify", "required" if "ca-file" in server.params else "none")
+        != "none"
         for server, options in by_server
     ):
         notes.add_for_line(check_line, "probes accept any certificate")

@@ -124,8 +124,9 @@ def _set_idle_timeouts(
     has_tunnel_timeout = any(
         timeout_of(backend.lines, "tunnel") is not None for backend in backends
     )
-    if has_tunnel_timeout:
-        client_s = timeout_of(frontend.lines, "client")
+    client_s = timeout_of(frontend.lines, "client")
+    # Without either of them, only `timeout server` ends a silent TCP connection.
+    if has_tunnel_timeout or (backends and client_s is None and listener.protocol != "http"):
         timeouts["tunnel_idle"] = max(_tunnel_idle_s(backend, client_s) for backend in backends)
     if listener.protocol != "http":
         return

@@ -462,10 +462,10 @@ class ListenerRoutes:
                 phase and section is not self.frontend and line.place in self._frontend_positions
             )
             allow_rules = allow_rules_by_phase.setdefault(phase, [])
-            if is_ignored or is_repeated:
-                used.take_all(line, at=section.lines)
-            elif line.words[0] in SWITCHING_RULES:
+            if line.words[0] in SWITCHING_RULES:
                 used.take(line, rf"^use_backend \S+{CONDITION}|^default_backend \S+")
+            elif is_ignored or is_repeated:
+                used.take_all(line, at=section.lines)
             elif access.action_of(line) in ("allow", "accept"):
                 used.take(line, rf"^\S+ (?:\S+ )??(?:allow|accept){CONDITION}", at=section.lines)
                 allow_rules.append(line)

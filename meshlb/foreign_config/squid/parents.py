@@ -136,7 +136,8 @@ def _parent_of(line: SquidLine, peer_options: dict[str, str], draft: Draft) -> O
         return {"url": url}
     # Only a fixed `NAME:PASSWORD` is converted. Other forms, such as `PASS` and `*:PASSWORD`,
     # depend on the client's login or on Kerberos.
-    login = unquote(peer_options["login"])
+    # Squid reads `%%` as `%`. Bytes that are not UTF-8 become unprintable, and so get the note.
+    login = unquote(peer_options["login"].replace("%%", "%25"), errors="surrogateescape")
     is_fixed_login = ":" in login.strip(":") and not login.startswith(("*", "NEGOTIATE"))
     if not (is_fixed_login and login.isprintable() and draft.can_write_files):
         advice = "set `credentials_file` of the parent; --output writes it for a NAME:PASSWORD"

@@ -6,12 +6,14 @@ import sys
 import tempfile
 from pathlib import Path
 
+from meshlb.foreign_config.source import SourceKind
 from tests.peers.beside.access.comparison import LET_IN, SILENT, AccessDialect, Comparison, Finding
 from tests.peers.beside.access.haproxy import HAProxyAccess
 from tests.peers.beside.access.nginx import NginxAccess
 from tests.peers.beside.edits import EditComparison
 from tests.peers.beside.haproxy import HAProxy
 from tests.peers.beside.nginx import Nginx
+from tests.peers.beside.received import ReceivedComparison
 from tests.peers.beside.trial import Dialect, Difference, Trial
 from tests.peers.harness.child import Child
 from tests.peers.harness.loaded import REPOSITORY, Loader
@@ -24,10 +26,10 @@ BATCH = 50
 
 def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m tests.peers.beside")
-    parser.add_argument("proxies", nargs="*", choices=[[], *DIALECTS], default=[])
+    parser.add_argument("proxies", nargs="*", choices=[[], *DIALECTS, "squid"], default=[])
     parser.add_argument("--seed", type=int, default=random.randrange(1 << 32))
     parser.add_argument("--samples", type=int, default=500, help="of each proxy")
-    parser.add_argument("--only", choices=["routing", "access", "edits"])
+    parser.add_argument("--only", choices=["routing", "access", "edits", "received"])
     parser.add_argument("--shown", type=int, default=4, help="findings of each kind to shrink")
     chosen = parser.parse_args()
     print(f"seed {chosen.seed}", flush=True)
@@ -35,13 +37,14 @@ def main() -> None:
     try:
         found = [
             difference
-            for proxy in chosen.proxies or DIALECTS
+            for proxy in chosen.proxies or (*DIALECTS, "squid")
             for name, compare in (
                 ("routing", compare_routing),
                 ("access", compare_access),
                 ("edits", compare_edits),
+                ("received", compare_received),
             )
-            if chosen.only in (None, name)
+            if chosen.only in (None, name) and proxy != ("nginx" if name == "received" else "squid")
             for difference in compare(
                 proxy, random.Random(chosen.seed), chosen.samples, chosen.shown
             )
@@ -79,6 +82,16 @@ def compare_edits(proxy: str, chance: random.Random, count: int, shown: int) -> 
         print(f"{proxy}, edits: {comparison.summary()}, {len(found)} differ", flush=True)
         for each in comparison.shrunk(found[:shown]):
             print(comparison.describe(each), flush=True)
+    return found
+
+
+def compare_received(proxy: str, chance: random.Random, count: int, shown: int) -> list[str]:
+    """Return the files whose servers get other probes or passwords, and print some."""
+    with tempfile.TemporaryDirectory() as folder:
+        comparison = ReceivedComparison(SourceKind(proxy), Path(folder))
+        found = list(comparison.differences([comparison.sample(chance) for _ in range(count)]))
+        print(f"{proxy}, received: {dict(comparison.counts)}, {len(found)} differ", flush=True)
+        print(*sorted(found, key=len)[:shown], sep="\n", flush=True)
     return found
 
 

@@ -5,6 +5,7 @@ from pathlib import Path
 
 import pytest
 
+from meshlb.foreign_config.source import SourceKind
 from tests.peers.beside.access import samples as access
 from tests.peers.beside.access.comparison import LET_IN, AccessDialect, Comparison
 from tests.peers.beside.access.haproxy import HAProxyAccess
@@ -12,12 +13,14 @@ from tests.peers.beside.access.nginx import NginxAccess
 from tests.peers.beside.edits import EditComparison
 from tests.peers.beside.haproxy import HAProxy
 from tests.peers.beside.nginx import Nginx
+from tests.peers.beside.received import ReceivedComparison
 from tests.peers.beside.trial import Dialect, Rule, Sample, Trial
 from tests.peers.harness.backends import require
 
 SAMPLES = 12
 ACCESS_SAMPLES = 25
 EDIT_SAMPLES = 200
+RECEIVED_SAMPLES = 25
 
 
 @pytest.mark.parametrize("dialect", [HAProxy(), Nginx()], ids=lambda each: each.kind)
@@ -80,3 +83,28 @@ def test_a_backend_receives_the_same_request_or_a_note_names_the_edit(
     found = [comparison.describe(each) for each in comparison.findings(samples) if each]
     assert not found, "\n".join(found)
     assert comparison.counts["requests"] > EDIT_SAMPLES
+
+
+@pytest.mark.parametrize("kind", [SourceKind.HAPROXY, SourceKind.SQUID])
+def test_servers_get_the_same_probes_and_passwords_or_a_strict_import_fails(
+    kind: SourceKind, tmp_path: Path
+) -> None:
+    require(kind)
+    chance = random.Random(7)
+    comparison = ReceivedComparison(kind, tmp_path)
+    found = [*comparison.differences([comparison.sample(chance) for _ in range(RECEIVED_SAMPLES)])]
+    assert not found, "\n".join(found)
+    assert comparison.counts["connections"] > RECEIVED_SAMPLES
+
+
+def test_a_probe_with_tls_where_haproxy_had_none_is_found(tmp_path: Path) -> None:
+    require("haproxy")
+    comparison = ReceivedComparison(
+        SourceKind.HAPROXY, tmp_path, lambda text: text.replace("connect port", "connect ssl port")
+    )
+    sample = (
+        "listen web\n mode http\n bind 127.0.0.1:%port%\n option httpchk\n"
+        " http-check connect port %health%\n server s %host%:%traffic% ssl verify none check\n"
+    )
+    (found,) = comparison.differences([sample])
+    assert "('tls', 'yes')" in found.partition("now:")[2]

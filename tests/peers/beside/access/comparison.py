@@ -181,7 +181,7 @@ class Comparison:
                 pool["health"] = {"interval": "10m", "timeout": "1m"}
                 names[name] = pools.setdefault(repr(pool), (f"p{len(pools)}", pool))[0]
             for listener in document["listener"]:
-                listeners.append(_renamed(listener, names) | {"name": f"l{len(listeners)}"})
+                listeners.append(renamed(listener, names) | {"name": f"l{len(listeners)}"})
         if not listeners:
             return
         tables = as_toml({"listener": listeners, "pool": dict(pools.values())})
@@ -274,12 +274,12 @@ class Comparison:
         )
 
 
-def _renamed(value: Any, names: dict[str, str], key: str = "") -> Any:
+def renamed(value: Any, names: dict[str, str], key: str = "") -> Any:
     """Return a listener's option with new names for its pools and files."""
     if isinstance(value, dict):
-        return {name: _renamed(each, names, name) for name, each in value.items()}
+        return {name: renamed(each, names, name) for name, each in value.items()}
     if isinstance(value, list):
-        return [_renamed(each, names, key) for each in value]
+        return [renamed(each, names, key) for each in value]
     return names.get(value, value) if key.endswith(("pool", "_file")) else value
 
 
