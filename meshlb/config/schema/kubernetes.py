@@ -91,9 +91,10 @@ class KubernetesSettings(Table):
     """
 
     allow_snippets: Annotated[bool, FLAG] = False
-    """Translate the annotations `configuration-snippet` and `server-snippet`. With `false`, an
-    Ingress that has one is rejected. Allow them only if you trust everybody who may write an
-    Ingress: a snippet can send requests to any address."""
+    """Translate the annotations `configuration-snippet` and `server-snippet`, if they have only
+    [supported directives](reference/ingress.md#snippets). With `false`, an Ingress that has one is
+    rejected. Allow them only if you trust everybody who may write an Ingress: a `server-snippet`
+    applies to all paths of its host."""
 
     config_map: Annotated[str, _CONFIG_MAP] | None = if_unset("the defaults of ingress-nginx")
     """The ConfigMap of ingress-nginx, whose defaults and access rules then apply to all objects. If

@@ -3,8 +3,7 @@
 - `objects` has the input types. `annotations`, `other_controllers` and `config_map` parse the
   annotations and the controller's ConfigMap.
 - One module for each feature turns annotations into options: `policy`, `cors`, `logins`, `pools`,
-  `client_certificates`, `canaries`, `locations`, `snippets`, `location_rewrites` and
-  `server_rewrites`.
+  `client_certificates`, `canaries`, `locations` and `snippets`.
 - `host` is the entry point. It runs the steps `placement`, `login_pools`, `passthrough`,
   `canary_paths` and `routes`, which share the state in `drafts`.
 - `listener_headers` has the headers that apply to a whole listener.

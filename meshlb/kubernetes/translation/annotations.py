@@ -166,7 +166,8 @@ _ROWS: Final = {
     ),
     "ssl-passthrough": _served("[TLS that the pods terminate](kubernetes.md#tls-passthrough)"),
     "configuration-snippet server-snippet": _served(
-        "routes, if [allowed](configuration.md#kubernetesallow_snippets); otherwise rejected"
+        "[some directives](reference/ingress.md#snippets), if"
+        " [allowed](configuration.md#kubernetesallow_snippets); otherwise rejected"
     ),
     """client-body-buffer-size proxy-buffer-size proxy-buffers-number proxy-busy-buffers-size
     proxy-max-temp-file-size proxy-next-upstream-timeout proxy-next-upstream-tries
@@ -280,11 +281,6 @@ class Annotations:
         Args:
             raw_annotations: the annotations, with their prefixes.
             defaults: the default values from the controller's ConfigMap.
-        """
-        self.path_scoped_rule: Finding | None = None
-        """An unenforceable access rule in a snippet that applies only to certain paths, if any.
-
-        Requests for those paths are refused, so the rest of the Ingress can usually be served.
         """
         self.findings: list[Finding] = []
         self._defaults = defaults
@@ -415,12 +411,6 @@ class Annotations:
             finding.is_access_rule and not self.unenforceable_rule
         ):
             self.findings.append(finding)
-        elif finding.is_access_rule and (first_rule := self.unenforceable_rule):
-            # This access rule is dropped, so widen the first one to cover all requests: "[{}]" is
-            # one empty condition, which every request meets.
-            self.findings[self.findings.index(first_rule)] = first_rule._replace(
-                conditions_json="[{}]"
-            )
 
     @property
     def unenforceable_rule(self) -> Finding | None:

@@ -7,6 +7,7 @@ from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from dataclasses import field
 from functools import cached_property
+from itertools import takewhile
 from typing import Any, Final, NamedTuple
 
 from meshlb.kubernetes.kinds import Name
@@ -23,11 +24,12 @@ from meshlb.kubernetes.translation.objects import (
     Options,
     RejectedError,
     TranslationContext,
-    has_include,
-    may_refuse_clients,
 )
 from meshlb.kubernetes.translation.policy import Policy
 from meshlb.kubernetes.translation.pools import pool_options_of
+from meshlb.kubernetes.translation.snippets import scope
+from meshlb.kubernetes.translation.snippets.blocks import Snippet
+from meshlb.kubernetes.translation.snippets.directives import LOCATION_SNIPPET, SERVER_SNIPPET
 from meshlb.records import dataclass
 
 REFUSE_WITH_503: Final = {"refuse": 503}
@@ -85,7 +87,7 @@ class IngressState:
         rejection: why the Ingress is rejected, so that its paths answer 503; None if it is not.
         policy: the redirects, address lists, limits, headers and login for each of its paths.
         login_service: the external service that authenticates its clients (`auth-url`), if any.
-        snippets: the routes that its raw nginx snippets translate to, by annotation name.
+        snippets: the translations of its raw nginx snippets, by annotation name.
         inherited_affinity: the options for sticky sessions that it inherits from other Ingresses,
             by Service and port.
         tls_ports: those of its pairs of Service and port whose pods expect TLS, because the host
@@ -113,7 +115,7 @@ class IngressState:
         self.paths = list(locations.paths_in(ingress.spec))
         self.policy = Policy()
         self.login_service: LoginService | None = None
-        self.snippets: dict[str, list[Options]] = {}
+        self.snippets: dict[str, Snippet] = {}
         self.inherited_affinity: dict[tuple[str, str] | None, Options] = {}
         self.tls_ports: set[tuple[str, str] | None] = set()
         self.has_unrouted_paths = False
@@ -144,19 +146,20 @@ class IngressState:
         """Whether ingress-nginx would refuse some clients at the paths of this Ingress."""
         return bool(
             any(map(self.annotations.text, _ACCESS_RULE_ANNOTATIONS))
-            or may_refuse_clients(self.annotations.text("configuration-snippet"))
+            or scope.may_refuse(self.annotations.text(LOCATION_SNIPPET))
             or self.annotations.unenforceable_rule
             or self.login_service
         )
 
     @cached_property
+    def guarded_requests(self) -> list[Options]:
+        """The conditions of the requests that its `server-snippet` may refuse or hide."""
+        return scope.guarded_requests(self.annotations.text(SERVER_SNIPPET))
+
+    @property
     def restricts_host(self) -> bool:
-        """Whether this Ingress has an access rule that ingress-nginx applies to the whole host."""
-        value_of = self.annotations.text
-        snippet = value_of("server-snippet")
-        # A snippet that was left out unread may have any rule, such as the removal of a header.
-        is_unread = "server-snippet" in self.snippets and has_include(snippet)
-        return bool(value_of("auth-tls-secret") or may_refuse_clients(snippet) or is_unread)
+        """Whether this Ingress may restrict access to the paths of the host's other Ingresses."""
+        return bool(self.annotations.text("auth-tls-secret") or self.guarded_requests)
 
 
 @dataclass(slots=True)
@@ -244,6 +247,27 @@ class HostState:
                 advice = f"that of {annotated[0].name} applies to the host"
                 newer.annotations.add_finding(Finding(name, advice))
         return annotated[0] if annotated else None
+
+    def owners_of_lost_snippets(self) -> list[IngressState]:
+        """Return the rejected Ingresses whose `server-snippet` nginx may have applied to the host.
+
+        nginx applies the oldest snippet, and meshlb the oldest served one, which may be a copy.
+        """
+        owners = [ingress for ingress in self.ingresses if ingress.annotations.has(SERVER_SNIPPET)]
+        rejected = [*takewhile(lambda ingress: ingress.rejection is not None, owners)]
+        applied = "".join(
+            each.annotations.text(SERVER_SNIPPET) for each in owners[len(rejected) :][:1]
+        )
+        return [
+            each
+            for each in rejected
+            if each.annotations.text(SERVER_SNIPPET).strip() != applied.strip()
+        ]
+
+    def may_block(self, cause: IngressState, other: IngressState) -> bool:
+        """Return False if `other` is older than the rejected `cause`, and in another namespace."""
+        is_newer = self.ingresses.index(other) > self.ingresses.index(cause)
+        return is_newer or other.name.namespace == cause.name.namespace
 
     def location_at(self, path: str) -> Location | None:
         """Return the location that gets the requests for `path`, if any."""

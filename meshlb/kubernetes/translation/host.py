@@ -12,7 +12,6 @@ from typing import Final
 from meshlb.config.schema import RouteSettings
 from meshlb.config.schema.table import shorten_to_label
 from meshlb.kubernetes.kinds import Name
-from meshlb.kubernetes.translation import location_rewrites, snippets
 from meshlb.kubernetes.translation.annotations import Annotations
 from meshlb.kubernetes.translation.canary_paths import add_canaries
 from meshlb.kubernetes.translation.client_certificates import (
@@ -20,7 +19,7 @@ from meshlb.kubernetes.translation.client_certificates import (
     ClientCertificates,
 )
 from meshlb.kubernetes.translation.config_map import ControllerConfig
-from meshlb.kubernetes.translation.drafts import HostDraft, HostState, IngressState
+from meshlb.kubernetes.translation.drafts import HostDraft, HostState, IngressState, services_in
 from meshlb.kubernetes.translation.locations import URL_SCHEMES
 from meshlb.kubernetes.translation.login_pools import resolve_login_services
 from meshlb.kubernetes.translation.logins import login_service, password_login
@@ -37,6 +36,7 @@ from meshlb.kubernetes.translation.placement import add_locations, has_regex_pat
 from meshlb.kubernetes.translation.policy import blocked_networks, policy_of
 from meshlb.kubernetes.translation.routes import add_routes
 from meshlb.kubernetes.translation.shared_affinity import share_affinity
+from meshlb.kubernetes.translation.snippets import blocks, directives
 
 PATHS_MAX: Final = 1_000
 """The most paths of one namespace at one host. Ingresses beyond it are rejected, newest first."""
@@ -54,8 +54,7 @@ LIST_ENTRIES_MAX: Final = 100_000
 number of paths, since each path repeats these lists.
 """
 
-_has_access_module: Final = re.compile(r"\b(?:deny|auth_basic|auth_request)\s").search
-"""Searches a snippet for a directive to which nginx's `satisfy` applies."""
+_is_word: Final = re.compile(r"[\w.-]+", re.ASCII).fullmatch
 
 
 def translate_host(
@@ -81,8 +80,6 @@ def translate_host(
         add_canaries(host)  # Any canaries have no primary, which this reports.
         return host.draft
 
-    # A `rewrite` in a snippet may lead around an access rule that meshlb cannot enforce.
-    location_rewrites.reject_if_bypassable(host)
     _read_tls(host)
     _read_client_certificates(host)
     _read_aliases(host)
@@ -105,7 +102,6 @@ def translate_host(
     # its routes, so repeat until no further Ingress is rejected.
     while not add_routes(host):
         pass
-    location_rewrites.warn_about_other_services(host)
 
     for ingress in host.ingresses:
         if ingress.rejection is None and ingress.paths:
@@ -171,29 +167,44 @@ def _read_annotations(host: HostState, ingress: IngressState) -> None:
 
     if annotations.flag("service-upstream") and not context.is_in_cluster:
         annotations.warn("service-upstream", "a node with `kubernetes.api` connects to the pods")
-    for name in filter(annotations.has, snippets.ANNOTATIONS):
+    for name in filter(annotations.has, directives.ANNOTATIONS):
         if not context.allows_snippets:
             raise RejectedError(name, "remove it, or set `kubernetes.allow_snippets`")
-        ingress.snippets[name] = snippets.routes_of(name, manifest, annotations, context)
+        variables = _location_variables(manifest) if name == directives.LOCATION_SNIPPET else {}
+        snippet = ingress.snippets[name] = blocks.translate(name, annotations, variables)
+        if snippet.login is not None:
+            snippet.auth = snippet.login.auth_with_own_pool(manifest, context)
         _warn_about_snippet_conflicts(ingress, name)
+
+
+def _location_variables(ingress: HostIngress) -> Mapping[str, str]:
+    """Return the variables that ingress-nginx sets in a location, if all paths agree on them."""
+    variables = {"namespace": ingress.name.namespace, "ingress_name": ingress.name.name}
+    services = {*services_in(ingress.spec)}
+    for index, variable in enumerate(("service_name", "service_port")):
+        if len(values := {service_port[index] for service_port in services}) == 1:
+            variables[variable] = values.pop()
+    if len(services) == 1:
+        upstream = "-".join((ingress.name.namespace, *services.pop()))
+        variables |= {"proxy_upstream_name": upstream, "proxy_host": upstream}
+    return {variable: value for variable, value in variables.items() if _is_word(value)}
 
 
 def _warn_about_snippet_conflicts(ingress: IngressState, name: str) -> None:
     """Warn where nginx combines the snippet `name` with other annotations, and meshlb does not."""
     annotations = ingress.annotations
     policy = ingress.policy
-    text = annotations.text(name)
+    top_level = directives.read(name, annotations.text(name))
     has_own_rule = policy.login or ingress.login_service or policy.allowed or policy.denied
-    if has_own_rule and (
-        re.search(r"\bsatisfy\s+any\b", text) or (policy.satisfies_any and _has_access_module(text))
-    ):
+    has_snippet_rule = any(each.name in ("deny", "auth_request") for each in top_level)
+    if policy.satisfies_any and has_own_rule and has_snippet_rule:
         advice = (
-            "`satisfy any` does not span a snippet and annotations, so clients must pass the rules"
+            "`satisfy: any` does not span a snippet and annotations, so clients must pass the rules"
             " of both; use `satisfy` with `allowlist-source-range`"
         )
         annotations.add_finding(Finding(name, advice))
     redirects = policy.redirect or annotations.text("rewrite-target").startswith(URL_SCHEMES)
-    if name == snippets.LOCATION_SNIPPET and redirects:
+    if name == directives.LOCATION_SNIPPET and redirects:
         annotations.add_finding(Finding(name, "has no effect next to the object's redirect"))
 
 

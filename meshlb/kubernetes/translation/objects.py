@@ -41,9 +41,6 @@ An argument, as in `X-Frame-Options deny`, does not count. HAProxy's `http-reque
 because an import may read the ConfigMap of its controller.
 """
 
-has_include: Final = re.compile(r"\binclude\b").search
-"""Searches the snippet of an Ingress for the word that keeps it from being read."""
-
 
 @dataclass(frozen=True, slots=True)
 class HostIngress:
@@ -79,9 +76,6 @@ class Finding(NamedTuple):
         is_access_rule: whether the part is an access rule, so that ignoring it would let in
             clients that nginx refused.
         line: the line number within a snippet; 0 for anything else.
-        conditions_json: the requests to which an access rule applies, as a JSON list of conditions
-            such as `[{"path": "/a"}]`. Each is written like an entry of a route's `also`, and a
-            request has to meet one of them. The default matches all requests.
     """
 
     subject: str
@@ -89,7 +83,6 @@ class Finding(NamedTuple):
     value: str = ""
     is_access_rule: bool = False
     line: int = 0
-    conditions_json: str = "[{}]"
 
     @property
     def quoted(self) -> str:
@@ -104,9 +97,9 @@ class Finding(NamedTuple):
 class RejectedError(Exception):
     """An Ingress cannot be served at all, so its paths answer 503."""
 
-    def __init__(self, subject: str, advice: str, value: str = "") -> None:
+    def __init__(self, subject: str, advice: str, value: str = "", *, line: int = 0) -> None:
         """Store the reason as `finding`; the arguments are the fields of a `Finding`."""
-        self.finding = Finding(subject, advice, value)
+        self.finding = Finding(subject, advice, value, line=line)
         super().__init__(str(self.finding))
 
 
@@ -153,6 +146,11 @@ class TranslationContext(Protocol):
 
     def add_static_pool(self, ingress: HostIngress, pool: Options) -> str:
         """Add a pool with a fixed list of backends; return its name, or raise `RejectedError`."""
+
+
+def with_condition(route: Options, condition: Options) -> Options:
+    """Return `route` for only those requests that also meet `condition`, an entry of `also`."""
+    return {**route, "also": [*route.get("also", ()), condition]}
 
 
 def external_backends(external_name: str, port: object) -> list[Options]:

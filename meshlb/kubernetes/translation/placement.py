@@ -12,7 +12,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Final
 
-from meshlb.kubernetes.translation import locations, snippets
+from meshlb.kubernetes.translation import locations
 from meshlb.kubernetes.translation.drafts import (
     REFUSE_WITH_503,
     HostState,
@@ -31,6 +31,7 @@ from meshlb.kubernetes.translation.objects import (
     Options,
     RejectedError,
 )
+from meshlb.kubernetes.translation.snippets.directives import LOCATION_SNIPPET
 
 GUARD_ENTRIES_MAX: Final = 100_000
 """The most networks and exceptions in all `Location.guards` of a host, whose routes repeat them.
@@ -341,11 +342,11 @@ def _location_without_paths(host: HostState) -> Location | None:
         if (url := ingress.annotations.text("rewrite-target")).startswith(locations.URL_SCHEMES):
             with suppress(RejectedError):
                 return Location(ingress, path, {}, locations.rewrite_options(url, {}))
-        snippet_routes = ingress.snippets.get(snippets.LOCATION_SNIPPET, ())
+        snippet = ingress.snippets.get(LOCATION_SNIPPET)
         if (
             ingress.restricts_access
             or (ingress.rejection and ingress.restricts_host)
-            or any("pool" not in route for route in snippet_routes)
+            or (snippet and not all(route.leads_to_pods for route in snippet.routes))
         ):
             return Location(ingress, path, {}, {"refuse": 404})
     return None
@@ -530,7 +531,7 @@ def _refuses_other_clients(ingress: IngressState, other: IngressState) -> bool:
             each.policy.allowed,
             each.policy.denied,
             each.policy.satisfies_any,
-            each.snippets.get(snippets.LOCATION_SNIPPET),
+            each.snippets.get(LOCATION_SNIPPET),
         )
         for each in (ingress, other)
     )
@@ -565,8 +566,6 @@ def _has_other_login(host: HostState, location: Location, other: Location) -> bo
 def _login_at(host: HostState, location: Location) -> object:
     """Return a value that is equal for locations with the same login; None if there is no login."""
     owner = location.owner
-    if any("auth" in route for route in owner.snippets.get(snippets.LOCATION_SNIPPET, ())):
-        return owner.snippets[snippets.LOCATION_SNIPPET]
     login = owner.login_service or owner.policy.login
     if not login or host.skips_login(location, is_below=False):
         return None

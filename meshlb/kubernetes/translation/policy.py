@@ -221,7 +221,7 @@ def redirect_to(subject: str, url: str) -> Options:
 
     # meshlb's `redirect` keeps the request's path and query if its address has no path.
     options: Options = {}
-    if request_uri and "/" in host_and_path:
+    if request_uri and ("/" in host_and_path or address.startswith("/")):
         # The address has a path, so capture the request's path, and append it explicitly.
         address = f"{address.removesuffix('/')}/{{1}}{{query}}"
         options["path_regex"] = "^/(.*)"

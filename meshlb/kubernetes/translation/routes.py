@@ -5,20 +5,20 @@ The paths of a rejected Ingress answer 503. If its `/admin` were simply left out
 directives, and the `owner` of a location is its Ingress.
 
 If the rejected Ingress restricted the whole host, the host's other Ingresses are rejected too,
-except older ones of other namespaces. Paths below `/.well-known/acme-challenge` need no login or
-HTTPS.
+except ACME solvers and older ones of other namespaces. If its `server-snippet` guarded only certain
+requests, these are blocked. Paths below `/.well-known/acme-challenge` need no login or HTTPS.
 """
 
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from typing import Final
 
 from meshlb.config.schema import RouteSettings
+from meshlb.config.schema.route import CONDITIONS
 from meshlb.kubernetes.challenges import is_solver
-from meshlb.kubernetes.translation import location_rewrites, snippets
 from meshlb.kubernetes.translation.drafts import (
     ADDRESS_LIST_ANNOTATIONS,
     REFUSE_WITH_503,
@@ -33,37 +33,29 @@ from meshlb.kubernetes.translation.objects import (
     Options,
     RejectedError,
     schema_error,
+    with_condition,
 )
 from meshlb.kubernetes.translation.passthrough import with_421_if_passthrough
 from meshlb.kubernetes.translation.policy import blocked_networks, redirect_to
-from meshlb.kubernetes.translation.server_rewrites import rewritten_locations
+from meshlb.kubernetes.translation.snippets import merging
+from meshlb.kubernetes.translation.snippets.blocks import Snippet, SnippetLocation, SnippetRoute
+from meshlb.kubernetes.translation.snippets.conditions import both
+from meshlb.kubernetes.translation.snippets.directives import LOCATION_SNIPPET, SERVER_SNIPPET
+from meshlb.kubernetes.translation.snippets.headers import HeaderEdits
+from meshlb.kubernetes.translation.snippets.scope import WHOLE_HOST
 
-SHADOWING_ROUTES_MAX: Final = 32
-"""The most routes of a `server-snippet` that are checked for shadowing a path. The check is slow,
-and only leads to a warning.
+SHADOWING_LOCATIONS_MAX: Final = 32
+"""The most locations of a `server-snippet` that are checked for shadowing a path. The check is
+slow, and only leads to a warning.
 """
 
 TO_HTTPS: Final = "https://{host}"
 _WWW_ANNOTATION: Final = "from-to-www-redirect"
 
-_ADDRESS_REFUSALS: Final = (
-    {"refuse", "from"},
-    {"refuse", "not_from"},
-    {"refuse", "from", "not_from"},
-)
-"""The options of the routes that `allow` and `deny` become, outside of a `location`."""
 _BOTH_LISTS_ADVICE: Final = (
     "does not replace `allow` and `deny` in the `server-snippet` of {}, so clients must pass both; "
     "move those to `allowlist-source-range`"
 )
-
-_drops_client_header: Final = re.compile(
-    r"(?:^|[\n;{}])[^\S\n]*more_(?:clear|set)_input_headers\b"
-).search
-"""Searches a snippet for a directive that removes or overwrites a request header.
-
-`proxy_set_header` does not count, because no location of ingress-nginx inherits it from the server.
-"""
 
 
 def add_routes(host: HostState) -> bool:
@@ -81,13 +73,13 @@ def add_routes(host: HostState) -> bool:
     to_https = _https_redirect(host)
     redirected_count = 0
     location_count = 0
-    route_groups = [*_route_groups(host, served)]
-    # After a snippet's `rewrite`, nginx applies the access rules of the new path, so copy them.
-    location_rewrites.copy_bypassed_rules(host, [routes for _, routes in route_groups])
-    for location, routes in route_groups:
+    has_snippet_routes = False
+    for location, routes in _route_groups(host, served):
         https_routes += routes
         if location is not None:
             location_count += 1
+        elif any(route.options is not REFUSE_WITH_503 for route in routes):
+            has_snippet_routes = True
         if location is not None and _needs_https(host, location):
             redirected_count += 1
             options = {**location.match, **to_https}
@@ -97,8 +89,9 @@ def add_routes(host: HostState) -> bool:
         else:
             http_routes += routes
 
-    # If all locations redirect to HTTPS, one route can redirect the whole host.
-    if host.draft.has_tls and 0 < redirected_count == location_count:
+    # If all locations redirect to HTTPS, one route can redirect the whole host. But the answers of
+    # a `server-snippet` come before that redirect.
+    if host.draft.has_tls and 0 < redirected_count == location_count and not has_snippet_routes:
         http_routes = [RouteDraft(host.locations[-1].owner.name, "/", to_https)]
 
     https_routes_with_host = [*_for_each_host_name(host, https_routes)]
@@ -132,58 +125,54 @@ def _route_groups(
     nginx directives for the whole host). These are placed between the locations, by precedence.
     `served` has the Ingresses that are not rejected.
     """
-    # The snippet's routes that come before its first route to the pods, and are not yet yielded.
-    pending = []
-    wrapping_routes = None  # Its other routes, which are merged into those of each location.
-    rewritten = []  # The locations for the snippet's rewrites, which are tried first.
-    yielded: list[RouteDraft] = []
     # This is called only to warn the newer Ingresses that have a different snippet.
-    host.oldest_with_annotation(snippets.SERVER_SNIPPET)
+    host.oldest_with_annotation(SERVER_SNIPPET)
     snippet_owner = next(
-        (ingress for ingress in served if snippets.SERVER_SNIPPET in ingress.snippets), None
+        (ingress for ingress in served if SERVER_SNIPPET in ingress.snippets), None
     )
-    if snippet_owner:
-        leading_routes, wrapping_routes = snippets.split_at_pods(
-            snippet_owner.snippets[snippets.SERVER_SNIPPET]
-        )
-        if _has_address_list(snippet_owner, snippets.SERVER_SNIPPET):
-            leading_routes = _except_solvers(host, snippet_owner, leading_routes)
-        pending = [RouteDraft(snippet_owner.name, "/", route) for route in leading_routes]
-        rewritten = [*rewritten_locations(host, snippet_owner)]
-    regex_paths_win = snippet_owner is not None and _regex_paths_win(host, snippet_owner)
+    snippet = snippet_owner.snippets[SERVER_SNIPPET] if snippet_owner else Snippet()
+    lost_snippet_owners = host.owners_of_lost_snippets()
 
-    for index, location in enumerate((*rewritten, *host.locations)):
+    def drafts_of(routes: Iterable[SnippetRoute]) -> list[RouteDraft]:
+        return [
+            RouteDraft(snippet_owner.name, "/", route.with_headers(HeaderEdits()))
+            for route in routes
+            if snippet_owner is not None
+        ]
+
+    yield None, drafts_of(snippet.routes)
+    if any(route.options.keys().isdisjoint(CONDITIONS) for route in snippet.routes):
+        return  # No request gets any further.
+    pending = snippet.locations  # The snippet's locations that are not yet yielded.
+    for location in host.locations:
         owner = location.owner
-        path_text = location.path.text
-        if snippet_owner is not None and index >= len(rewritten):
-            # First yield those routes of the snippet that take precedence over this location.
-            positions = snippets.indexes_preceding([route.options for route in pending], location)
-            ahead = [pending[position] for position in sorted(positions)]
-            pending = [route for position, route in enumerate(pending) if position not in positions]
-            yielded += ahead[: SHADOWING_ROUTES_MAX - len(yielded)]
-            refusals = [
-                *_inherited_refusals(
-                    snippet_owner, pending, location, regex_paths_win=regex_paths_win
-                )
-            ]
-            is_shadowed = refusals or (
-                location.match
-                and any(snippets.shadows(route.options, path_text) for route in yielded)
-            )
-            if is_shadowed:
-                advice = (
-                    f"the `server-snippet` of {snippet_owner.name} matches it too, and comes first"
-                )
-                owner.annotations.add_finding(Finding(f"path {path_text}", advice))
-            yield None, ahead + refusals
-
+        if snippet_owner is not None:
+            ahead = [each for each in pending if merging.precedes(each.match, location)]
+            pending = [each for each in pending if not merging.precedes(each.match, location)]
+            kept = [*_kept_routes(host, snippet_owner, pending, location)]
+            _warn_if_shadowed(snippet_owner, location, is_shadowed=bool(kept))
+            yield None, drafts_of([*(route for each in ahead for route in each.routes), *kept])
         try:
-            routes = [*_guard_routes(host, location), *_routes_at(host, location, wrapping_routes)]
+            routes = [
+                *_blocked_routes(host, lost_snippet_owners, location),
+                *_server_refusals(host, snippet_owner, location),
+                *_guard_routes(host, location),
+                *_routes_at(host, location, snippet),
+            ]
         except RejectedError as error:
             owner.rejection = error.finding
         else:
-            yield location, [RouteDraft(owner.name, path_text, route, location) for route in routes]
-    yield None, pending
+            path_text = location.path.text
+            yield (
+                location,
+                [
+                    RouteDraft(owner.name, path_text, route, location)
+                    for route in _reachable(routes, location.match)
+                ],
+            )
+    yield None, drafts_of(route for each in pending for route in each.routes)
+    if not any(location.match == {} for location in host.locations):
+        yield None, drafts_of(SnippetRoute(refusal, snippet.edits) for refusal in snippet.refusals)
 
     # If a rejected Ingress has paths without a route, as when it has too many, all unmatched
     # requests get 503. One that only answers ACME challenges does not count.
@@ -195,74 +184,76 @@ def _route_groups(
         yield None, [RouteDraft(cause.name, "/", REFUSE_WITH_503)]
 
 
-def _has_address_list(ingress: IngressState, name: str) -> bool:
-    """Return whether the snippet `name` has `allow` or `deny` outside of all blocks."""
-    directives = snippets.directives_in(ingress.annotations.text(name))
-    return any(directive.name in ("allow", "deny") for directive in directives)
+def _reachable(routes: Iterable[Options], match: Options) -> Iterator[Options]:
+    """Yield the routes of a location, up to the first one that takes all requests for `match`."""
+    for route in routes:
+        yield route
+        if "pool" not in route and {key: route[key] for key in route if key in CONDITIONS} == match:
+            return
 
 
-def _except_solvers(
-    host: HostState, snippet_owner: IngressState, routes: list[Options]
-) -> list[Options]:
-    """Return the `routes` of a `server-snippet`, whose address list lets ACME challenges through.
+def _server_refusals(
+    host: HostState, snippet_owner: IngressState | None, location: Location
+) -> Iterator[Options]:
+    """Yield the refusals at `location` for the address list of the `server-snippet`.
 
     In nginx, a location's own address list replaces that of the server, and cert-manager gives its
     solvers a list of all addresses. Any other Ingress with its own list only gets a warning.
     """
-    is_list = [route.keys() - {"scheme"} in _ADDRESS_REFUSALS for route in routes]
-    # A `location` after the list, such as one for all paths, must not get what passes the list.
-    after_list = routes[is_list.index(True) :] if any(is_list) else []
-    proxying = [route for route in after_list if "pool" in route]
-    tokens: list[Options] = []
-    for ingress in host.ingresses:
-        if ingress.rejection or not (
-            any(map(ingress.annotations.text, ADDRESS_LIST_ANNOTATIONS))
-            or _has_address_list(ingress, snippets.LOCATION_SNIPPET)
-        ):
-            continue
-        is_same_namespace = ingress.name.namespace == snippet_owner.name.namespace
-        if (
-            any(is_list)
-            and is_same_namespace
-            and is_solver(host.name, ingress.manifest)
-            and not any(matches(route, path.text) for route in proxying for path in ingress.paths)
-        ):
-            tokens += [
-                {"path": path.text, "exact": True}
-                for path in ingress.paths
-                if (location := host.location_at(path.text)) and location.owner is ingress
-            ]
+    if snippet_owner is None or not (snippet := snippet_owner.snippets[SERVER_SNIPPET]).refusals:
+        return
+    owner = location.owner
+    exception = {}
+    own_snippet = owner.snippets.get(LOCATION_SNIPPET, Snippet())
+    if any(map(owner.annotations.text, ADDRESS_LIST_ANNOTATIONS)) or own_snippet.has_address_list:
+        is_same_namespace = owner.name.namespace == snippet_owner.name.namespace
+        if is_same_namespace and is_solver(host.name, owner.manifest):
+            exception = {"unless": [{"path": location.path.text, "exact": True}]}
         else:
             advice = _BOTH_LISTS_ADVICE.format(snippet_owner.name)
-            ingress.annotations.add_finding(Finding("its address list", advice))
-    return [
-        {**route, "unless": tokens} if tokens and is_for_list else route
-        for route, is_for_list in zip(routes, is_list, strict=True)
-    ]
+            owner.annotations.add_finding(Finding("its address list", advice))
+    for refusal in snippet.refusals:
+        route = SnippetRoute(refusal, snippet.edits).with_headers(HeaderEdits())
+        yield {**location.match, **route, **exception}
 
 
-def _inherited_refusals(
+def _kept_routes(
+    host: HostState,
     snippet_owner: IngressState,
-    pending: Sequence[RouteDraft],
+    pending: Sequence[SnippetLocation],
     location: Location,
-    *,
-    regex_paths_win: bool,
-) -> Iterator[RouteDraft]:
-    """Yield the refusals of a `server-snippet` that apply to `location` despite its longer path.
+) -> Iterator[SnippetRoute]:
+    """Yield the routes of a `server-snippet` that apply to `location` despite its longer path.
 
-    In nginx, a longer path is an exception to the refusal of a prefix. Here, only the snippet's own
-    namespace may make such an exception.
-
-    Args:
-        pending: the snippet's routes that come after `location`.
-        regex_paths_win: whether a path that is a regular expression can be an exception too.
+    In nginx, a longer path is an exception to the `location` for a prefix. Here, only the snippet's
+    own namespace may make such an exception. `pending` has the snippet's later locations.
     """
+    overlapping = [each for each in pending if merging.overlaps(each.match, location)]
     is_same_namespace = location.owner.name.namespace == snippet_owner.name.namespace
-    if is_same_namespace and (regex_paths_win or "path_regex" not in location.match):
+    if not overlapping or (
+        is_same_namespace
+        and ("path_regex" not in location.match or _regex_paths_win(host, snippet_owner))
+    ):
         return
-    for route in pending:
-        if "refuse" in route.options and snippets.overlaps(route.options, location):
-            yield route._replace(options=snippets.with_condition(route.options, location.match))
+    for route in (route for each in overlapping for route in each.routes):
+        yield route._replace(options=with_condition(route.options, location.match))
+
+
+def _warn_if_shadowed(
+    snippet_owner: IngressState, location: Location, *, is_shadowed: bool
+) -> None:
+    """Warn if a `location` of the `server-snippet` takes the requests for a path of an Ingress."""
+    path_text = location.path.text
+    candidates = snippet_owner.snippets[SERVER_SNIPPET].locations[:SHADOWING_LOCATIONS_MAX]
+    if is_shadowed or (
+        location.match
+        and any(
+            merging.precedes(each.match, location) and matches(each.match, path_text)
+            for each in candidates
+        )
+    ):
+        advice = f"the `server-snippet` of {snippet_owner.name} matches it too, and comes first"
+        location.owner.annotations.add_finding(Finding(f"path {path_text}", advice))
 
 
 def _regex_paths_win(host: HostState, snippet_owner: IngressState) -> bool:
@@ -276,7 +267,7 @@ def _regex_paths_win(host: HostState, snippet_owner: IngressState) -> bool:
         for ingress in host.ingresses
         if ingress.name.namespace == snippet_owner.name.namespace
     )
-    return "^~" not in snippet_owner.annotations.text(snippets.SERVER_SNIPPET) and any(
+    return "^~" not in snippet_owner.annotations.text(SERVER_SNIPPET) and any(
         ingress.wants_regex(path.text) for ingress in in_namespace for path in ingress.paths
     )
 
@@ -332,21 +323,19 @@ def _guard_routes(host: HostState, location: Location) -> Iterator[Options]:
     for guard, exceptions in location.guards:
         routes = []
         with suppress(RejectedError):  # This rejects its own Ingress, and the routes are rebuilt.
-            routes = _routes_at(host, guard, None)
+            routes = _routes_at(host, guard, Snippet())
         for route in routes:
-            if "refuse" not in route:
+            if "refuse" not in route and route.get("answer", {}).get("status", 200) < 400:
                 continue
-            refusal = snippets.with_condition(route, location.match) if location.match else route
+            refusal = with_condition(route, location.match) if location.match else route
             unless = [*route.get("unless", ()), *exceptions]
             yield {**refusal, "unless": unless} if unless else refusal
 
 
-def _routes_at(
-    host: HostState, location: Location, wrapping_routes: list[Options] | None
-) -> list[Options]:
+def _routes_at(host: HostState, location: Location, server_snippet: Snippet) -> list[Options]:
     """Return the routes of a location; raise `RejectedError` if a snippet conflicts with them.
 
-    `wrapping_routes` are the routes of the host's `server-snippet` that apply within each location.
+    `server_snippet` is that of the host, whose login and edits of headers apply here too.
     """
     owner = location.owner
     match = location.match
@@ -357,50 +346,49 @@ def _routes_at(
     if "redirect" in (redirect := policy.redirect or location.target):
         return [{**redirect_route(match, redirect), **policy.cors}]
 
-    routes_for = partial(_serving_routes, host, location, wrapping_routes)
+    routes_for = partial(_serving_routes, host, location, server_snippet)
     needs_login = not host.skips_login(location, is_below=False)
     if not (policy.login and needs_login and host.skips_login(location, is_below=True)):
         return routes_for(needs_login=needs_login)
 
     # The ConfigMap exempts `/api/`, but not `/api` itself.
     below = {"path_regex": f"(?i)^{re.escape(location.path.text)}/"}
-    open_routes = [snippets.with_condition(route, below) for route in routes_for(needs_login=False)]
+    open_routes = [with_condition(route, below) for route in routes_for(needs_login=False)]
     return open_routes + routes_for(needs_login=True)
 
 
 def _serving_routes(
-    host: HostState, location: Location, wrapping_routes: list[Options] | None, *, needs_login: bool
+    host: HostState, location: Location, server_snippet: Snippet, *, needs_login: bool
 ) -> list[Options]:
     """Return the routes of a location that is neither rejected nor redirected as a whole."""
     owner = location.owner
     policy = owner.policy
-    snippet_routes = owner.snippets.get(snippets.LOCATION_SNIPPET)
     if location.served_by is not None:
         # The pods belong to another location, so only the owner's access rules apply.
         serving = location.served_by.owner.policy
         policy = replace(
             policy, options=serving.options, cors=serving.cors, limit_exempt=serving.limit_exempt
         )
-        snippet_routes = snippet_routes and [*map(snippets.only_access_rules, snippet_routes)]
 
     routes = list(policy.routes(location.target, needs_login=needs_login))
-    if snippet_routes is not None:
-        routes = snippets.combine_routes(
-            snippets.LOCATION_SNIPPET, snippet_routes, routes, policy.login
+    if server_snippet.auth:
+        if policy.login:
+            raise RejectedError(SERVER_SNIPPET, "has a login, and a route can ask for only one")
+        routes = [
+            {**each, "auth": server_snippet.auth} if "pool" in each else each for each in routes
+        ]
+    routes = [
+        *merging.combined_routes(
+            routes,
+            owner.snippets.get(LOCATION_SNIPPET),
+            server_snippet.edits,
+            has_own_pods=location.served_by is None,
         )
-    if wrapping_routes is not None:
-        routes = snippets.combine_routes(
-            snippets.SERVER_SNIPPET, wrapping_routes, routes, policy.login
-        )
-
+    ]
     routes = [{**route, **policy.cors} for route in _with_canary(location, routes)]
     if host.client_certificates is not None:
         routes = list(map(host.client_certificates.with_client_headers, routes))
-    return [
-        limited
-        for route in routes
-        if (limited := snippets.limit_to_paths(location.match, route)) is not None
-    ]
+    return [limited for route in routes if (limited := both(route, location.match)) is not None]
 
 
 def _for_each_host_name(host: HostState, routes: Sequence[RouteDraft]) -> Iterator[RouteDraft]:
@@ -409,7 +397,7 @@ def _for_each_host_name(host: HostState, routes: Sequence[RouteDraft]) -> Iterat
         for route in routes:
             if not name:  # The catch-all host needs no condition.
                 yield route
-            elif route.options.get("host", name) == name:  # A snippet may name one host.
+            else:
                 yield route._replace(options={"host": name, **route.options})
 
 
@@ -442,9 +430,13 @@ def _reject_bypassing_ingresses(host: HostState) -> None:
     These are all Ingresses of its namespace and, if the rule is for the whole host, all newer ones.
     Older Ingresses of other namespaces stay: they do not lead to that namespace's Services.
     """
-    host_wide = {each for each in host.ingresses if each.rejection and each.restricts_host}
-    if owner := _owner_of_lost_header_rule(host):
-        host_wide.add(owner)
+    host_wide = {
+        each
+        for each in host.ingresses
+        if each.rejection and each.annotations.text("auth-tls-secret")
+    }
+    lost_snippet_owners = host.owners_of_lost_snippets()
+    host_wide.update(each for each in lost_snippet_owners if each.guarded_requests == WHOLE_HOST)
     cause_by_namespace: dict[str, IngressState] = {}
     for ingress in host.ingresses:
         # A rule for certain paths is a danger only if some of these paths have no 503 route.
@@ -459,22 +451,34 @@ def _reject_bypassing_ingresses(host: HostState) -> None:
     for ingress in host.ingresses:
         if ingress.rejection is not None:
             host_wide_cause = host_wide_cause or (ingress if ingress in host_wide else None)
+        elif is_solver(host.name, ingress.manifest):
+            continue  # Without it, the host's certificate could not be renewed.
         elif cause := host_wide_cause or cause_by_namespace.get(ingress.name.namespace):
             subject = f"{cause.name} restricts access to all of {host.name or 'any host'}"
             ingress.rejection = Finding(subject, "it is rejected, so this object is closed too")
 
 
-def _owner_of_lost_header_rule(host: HostState) -> IngressState | None:
-    """Return the rejected Ingress whose `server-snippet` kept a client's header from all pods."""
-    name = snippets.SERVER_SNIPPET
-    owners = [ingress for ingress in host.ingresses if ingress.annotations.has(name)]
-    if not owners:
-        return None
-    # nginx applies the oldest snippet, and meshlb the oldest served one, which may be a copy.
-    wanted = owners[0].annotations.text(name)
-    applied = next((each.annotations.text(name) for each in owners if not each.rejection), "")
-    is_lost = applied.strip() != wanted.strip() and _drops_client_header(wanted)
-    return owners[0] if is_lost else None
+def _blocked_routes(
+    host: HostState, lost_snippet_owners: Sequence[IngressState], location: Location
+) -> Iterator[Options]:
+    """Yield a 503 for the requests at `location` that the snippet of a rejected Ingress guarded."""
+    owner = location.owner
+    if not lost_snippet_owners or owner.rejection or is_solver(host.name, owner.manifest):
+        return
+    # Only the oldest snippet with such requests counts, which limits the number of routes.
+    for cause in lost_snippet_owners:
+        if not (cause.guarded_requests and host.may_block(cause, owner)):
+            continue
+        for condition in cause.guarded_requests:
+            if merging.overlaps(condition, location) and (
+                route := both({**condition, **REFUSE_WITH_503}, location.match)
+            ):
+                advice = "it is rejected, so the requests that its `server-snippet` covers get 503"
+                owner.annotations.add_finding(
+                    Finding(f"{cause.name} guards {host.name or 'any host'}", advice)
+                )
+                yield route
+        return
 
 
 def _with_canary(location: Location, routes: list[Options]) -> Iterator[Options]:

@@ -36,9 +36,8 @@ from meshlb.kubernetes.translation.locations import (
     plain_match,
     wider_hosts,
 )
-from meshlb.kubernetes.translation.objects import RejectedError
+from meshlb.kubernetes.translation.objects import RejectedError, with_condition
 from meshlb.kubernetes.translation.routes import redirect_route
-from meshlb.kubernetes.translation.snippets import with_condition
 from meshlb.migration.ingress import clouds
 from meshlb.migration.ingress.yaml_nodes import YamlNode
 

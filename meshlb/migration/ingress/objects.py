@@ -10,7 +10,6 @@ calls back into `_Reader` for pools and Secrets. It returns a `Finding` for what
 reproduce, and each becomes a note for the operator: an input line, a setting and some advice.
 """
 
-import json
 import re
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
@@ -63,7 +62,6 @@ from meshlb.kubernetes.translation.objects import (
     may_refuse_clients,
 )
 from meshlb.kubernetes.translation.routes import TO_HTTPS
-from meshlb.kubernetes.translation.snippets import with_condition
 from meshlb.migration.ingress import alb_order, clouds
 from meshlb.migration.ingress.yaml_nodes import YamlNode, documents
 from meshlb.model import Address
@@ -783,7 +781,7 @@ class _Reader:
         for name, finding in host_draft.rejected.items():
             advice = finding.advice
             if not _is_canary(self.ingresses[name]):  # A canary has no routes of its own.
-                advice += "; so everybody gets 503"
+                advice += f"; {name} is rejected, so everybody gets 503"
             self._add_note(name, finding._replace(advice=advice), is_rejected=True)
 
     def _add_note(self, name: Name, finding: Finding, *, is_rejected: bool = False) -> None:
@@ -829,12 +827,9 @@ class _Reader:
 
             rows = self._admitting_routes.get(str(name), [])
             is_canary = _is_canary(self.ingresses[name])
-            # A server snippet applies to the whole host. A canary has no routes of its own, and
-            # ingress-nginx ignores the access rules in its annotations.
-            covers_whole_hosts = (
-                "server-snippet" in access_rule.subject if access_rule else is_canary
-            )
-            if covers_whole_hosts:
+            # A canary has no routes of its own, and ingress-nginx ignores the access rules in its
+            # annotations.
+            if is_canary and not access_rule:
                 hosts = (
                     host
                     for host, parts in self.hosts.items()
@@ -851,16 +846,7 @@ class _Reader:
                 route_conditions = {
                     key: row.options[key] for key in CONDITIONS if key in row.options
                 }
-                # The rule may concern only requests that meet one of several further conditions.
-                for extra_condition in (
-                    json.loads(access_rule.conditions_json) if access_rule else [{}]
-                ):
-                    conditions = (
-                        with_condition(route_conditions, extra_condition)
-                        if extra_condition
-                        else route_conditions
-                    )
-                    yield Requests(listener, conditions, row.position)
+                yield Requests(listener, route_conditions, row.position)
 
         self.closed_ingresses.setdefault(name, set()).add(advice)
         # By default, the import later adds routes that refuse the requests of each `lost` rule.

@@ -137,8 +137,8 @@ def test_a_rejected_object_closes_its_own_paths_and_no_others(
         {"auth-tls-secret": "shop/ca"},
         {"auth-tls-secret": "shop/ca", "auth-tls-verify-client": "optional"},
         {"auth-tls-secret": "a/b", "auth-tls-verify-client": "off", "auth-tls-match-cn": "CN=a"},
-        {"server-snippet": "location /x { deny all; }"},
-        {"server-snippet": "location /x { internal; }"},
+        {"server-snippet": "deny 192.0.2.1;"},
+        {"server-snippet": "include rules.conf;"},
     ],
 )
 def test_a_restriction_of_a_whole_host_closes_the_whole_host(

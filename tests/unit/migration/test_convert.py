@@ -147,10 +147,11 @@ def test_an_untranslatable_nginx_refusal_is_closed(line: str) -> None:
 @pytest.mark.parametrize("kind", ["server", "configuration"])
 def test_an_untranslatable_refusal_in_an_ingress_snippet_is_closed(kind: str) -> None:
     snippet = "if ($arg_key != x) { return 403; }"
-    (note,) = imported(
-        INGRESS % f"nginx.ingress.kubernetes.io/{kind}-snippet: '{snippet}'"
-    ).notes.lines()
-    assert note.startswith("file:5: CLOSED NOW: if ($arg_key != x): ")
+    found = imported(INGRESS % f"nginx.ingress.kubernetes.io/{kind}-snippet: '{snippet}'")
+    (note,) = found.notes.lines()
+    assert note.startswith("file:5: ROUTE LOST: if ($arg_key != x): ")
+    assert note.endswith("default/app is rejected, so everybody gets 503")
+    assert listener_of(found)["routes"] == [{"path": "/app", "refuse": 503}]
 
 
 @pytest.mark.parametrize(
@@ -158,7 +159,7 @@ def test_an_untranslatable_refusal_in_an_ingress_snippet_is_closed(kind: str) ->
     [
         ("configuration", "deny all;", [{"path": "/app", "refuse": 403}]),
         ("configuration", "return 503;", [{"path": "/app", "refuse": 503}]),
-        ("server", "deny all;", [{"refuse": 403}]),
+        ("server", "deny all;", [{"path": "/app", "refuse": 403}, {"refuse": 403}]),
         (
             "configuration",
             "allow 10.0.0.0/8; deny all;",

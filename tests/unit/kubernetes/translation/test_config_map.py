@@ -42,11 +42,6 @@ def test_the_config_map_gives_defaults_and_guards(keys: Any, says: Any, answer: 
         ({}, {"proxy-request-buffering": "on", "proxy-buffering": "on"}, (True, True)),
         ({"proxy-request-buffering": "on"}, {}, (True, None)),
         ({"proxy-buffering": "on"}, {"proxy-buffering": "off"}, (None, False)),
-        (
-            {"proxy-buffering": "on"},
-            {"configuration-snippet": "proxy_buffering off;"},
-            (None, False),
-        ),
         ({}, {"configuration-snippet": "add_header A b;"}, (None, None)),
     ],
 )

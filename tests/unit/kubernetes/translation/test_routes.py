@@ -56,7 +56,7 @@ CLEARS_USER = "more_clear_input_headers X-User;"
         ('server_tokens off; more_set_input_headers "X-User: guest";', "503"),
         ("more_clear_headers Server;", "app"),
         (f"# {CLEARS_USER}", "app"),
-        ('proxy_set_header X-User "";', "app"),  # No location of ingress-nginx inherits it.
+        ('proxy_set_header X-User "";', "503"),
     ],
 )
 @pytest.mark.parametrize("allows_snippets", [False, True])

@@ -7,80 +7,22 @@ from unittest.mock import Mock
 import pytest
 
 from meshlb.config.schema import ListenerSettings, TlsSettings
-from meshlb.kubernetes.translation.routes import SHADOWING_ROUTES_MAX
-from meshlb.kubernetes.translation.snippets import (
-    SERVER_REWRITES_MAX,
-    SNIPPET_CHARACTERS_MAX,
-    SNIPPET_ROUTES_MAX,
-    RejectedError,
-    combine_routes,
-    rewrites_in,
-)
+from meshlb.kubernetes.hosts import HostRoutes
+from meshlb.kubernetes.translation.routes import SHADOWING_LOCATIONS_MAX
+from meshlb.kubernetes.translation.snippets.blocks import ADDRESS_RULES_MAX, SNIPPET_ROUTES_MAX
+from meshlb.kubernetes.translation.snippets.directives import SNIPPET_CHARACTERS_MAX
+from meshlb.kubernetes.translation.snippets.scope import GUARDED_CONDITIONS_MAX
 from tests.unit.kubernetes.translation.cluster import (
     CHALLENGE,
     LOGIN,
     OFFICE,
+    TLS,
     answers,
     ingress,
     told,
     translated,
 )
 from tests.unit.migration.importing import http_answer
-
-
-def test_a_snippet_keeps_the_guards_of_its_object() -> None:
-    snippet = 'if ($http_x_beta = "1") { proxy_pass http://beta.example; }'
-    says = {"configuration-snippet": snippet, **LOGIN, **OFFICE}
-    made = translated(ingress("app", "/app", says), allows_snippets=True)
-    assert answers(made, "/app") == ["403"]
-    assert all(route.auth and route.path == "/app" for route in made.plain[1:])
-
-
-@pytest.mark.parametrize(
-    ("snippet", "expected"),
-    [
-        ("frobnicate on;", ["web", "web"]),
-        ("if ($arg_debug) { return 403; }", ["web", "web"]),
-        ("location /a { auth_jwt a; proxy_pass http://b.example; }", ["403", "web"]),
-        ("auth_jwt a;", ["503", "503"]),
-        ('# include no name\nproxy_set_header X-User "";', ["503", "503"]),
-        ("rewrite ^/(.*) /include/$1 break;", ["503", "503"]),
-        ("server_rewrite_by_lua_block { ngx.exit(403) }", ["503", "503"]),
-        ("if ($request_uri ~* /a) { return 403; }", ["403", "web"]),
-        ("if ($request_uri ~* debug=1) { return 403; }", ["503", "503"]),
-    ],
-)
-def test_only_paths_that_lose_a_real_access_rule_are_refused(snippet, expected) -> None:
-    made = translated(ingress("web", "/", {"server-snippet": snippet}), allows_snippets=True)
-    assert answers(made, "/a", "/b") == expected
-
-
-@pytest.mark.parametrize(
-    ("rewrite", "expected"),
-    [
-        ("rewrite ^/old/(.*)$ /$1;", "web 403 403"),
-        ("rewrite ^/old/ /metrics last;", "web 403 403"),
-        ("rewrite (?i)^/(OLD|v1)/(.*) /$2 last;", "web 403 403"),
-        ("rewrite ^/old/(.*) /v1/$1; rewrite ^/v1/(.*) /$1;", "web 403 403"),
-        (r"rewrite ^/(o)\1?ld/(.*) /$2;", "503 503 503"),
-    ],
-)
-def test_a_rewrite_to_a_denied_path_closes_only_its_paths_if_they_are_known(
-    rewrite: str, expected: str
-) -> None:
-    says = {"configuration-snippet": rewrite + "location /metrics { deny all; }"}
-    made = translated(ingress("web", "/", says), allows_snippets=True)
-    assert answers(made, "/", "/metrics", "/old/metrics") == expected.split()
-    assert "rewrite" in told(made)["web"]
-
-
-def test_a_shorter_location_of_a_snippet_does_not_bypass_the_guard_of_a_path() -> None:
-    snippet = {"server-snippet": "location /a { proxy_pass http://b.example; }"}
-    objects = ingress("web", "/", snippet), ingress("admin", "/a/admin", OFFICE)
-    admin, other, page = answers(
-        translated(*objects, allows_snippets=True), "/a/admin", "/a/b", "/"
-    )
-    assert (admin, other[:10], page) == ("403", "_b.example", "web")
 
 
 @pytest.mark.parametrize("name", ["configuration-snippet", "server-snippet"])
@@ -90,8 +32,7 @@ def test_a_shorter_location_of_a_snippet_does_not_bypass_the_guard_of_a_path() -
         ("return 301 $scheme://b.test/;", "http://b.test/", "https://b.test/"),
         ("if ($scheme = https) { return 403; }", "app", "403"),
         ("if ($scheme != https) { return 403; }", "403", "app"),
-        ('if ($https = "") { return 403; }', "403", "app"),
-        ("if ($server_port = 443) { return 403; }", "app", "403"),
+        ("if ($scheme = http) { return 301 $scheme://b.test/; }", "http://b.test/", "app"),
     ],
 )
 def test_a_snippet_sees_the_scheme_of_each_request(
@@ -112,52 +53,6 @@ def test_a_snippet_knows_the_names_of_its_object_and_its_service() -> None:
         {"X-To": "app/app.shop.svc:80"},
         {},
     )
-
-
-@pytest.mark.parametrize(("inside", "is_noted"), [("expires 1y;", False), ("root /srv;", True)])
-def test_a_location_without_a_backend_is_noted_if_it_had_files(
-    inside: str, *, is_noted: bool
-) -> None:
-    says = {"server-snippet": f"location /a {{ {inside} }}"}
-    made = translated(ingress("app", "/", says), allows_snippets=True)
-    assert (answers(made, "/a"), bool(told(made))) == (["404"], is_noted)
-
-
-@pytest.mark.parametrize(
-    ("snippet", "reason"),
-    [
-        ("#" * (SNIPPET_CHARACTERS_MAX + 1), "characters"),
-        (
-            "".join(
-                f"location = /{n} {{ return 302 /to/{n}; }}" for n in range(SNIPPET_ROUTES_MAX + 1)
-            ),
-            "needs more than",
-        ),
-        (
-            "location /a { proxy_pass https://b.test; proxy_ssl_certificate c;"
-            " proxy_ssl_certificate_key k; }",
-            "nothing of the node's",
-        ),
-    ],
-    ids=["long", "many routes", "file"],
-)
-def test_a_snippet_that_is_too_large_or_names_a_file_of_the_node_is_rejected(
-    snippet, reason
-) -> None:
-    made = translated(ingress("app", "/", {"server-snippet": snippet}), allows_snippets=True)
-    assert reason in told(made)["app"]
-    assert answers(made, "/") == ["503"]
-
-
-def test_a_snippet_cannot_override_a_limit_of_its_object() -> None:
-    says = {"configuration-snippet": "client_max_body_size 9m;", "proxy-body-size": "2m"}
-    made = translated(ingress("app", "/", says), allows_snippets=True)
-    assert "as another annotation does" in told(made)["app"]
-
-
-def test_a_limited_number_of_rewrites_is_applied_to_a_whole_host() -> None:
-    assert len(rewrites_in("rewrite ^/a /b;" * SERVER_REWRITES_MAX)) == SERVER_REWRITES_MAX
-    assert not rewrites_in("rewrite ^/a /b;" * (SERVER_REWRITES_MAX + 1))
 
 
 @pytest.mark.parametrize(
@@ -191,44 +86,14 @@ def test_a_snippet_makes_the_node_look_at_no_path(monkeypatch, name: str, snippe
     assert not [call for each in looks for call in each.mock_calls if "of-the-node" in str(call)]
 
 
-def test_a_location_with_files_is_not_passed_to_the_pods(tmp_path) -> None:
-    says = {"server-snippet": f"location /a {{ root {tmp_path}; }}"}
-    made = translated(ingress("app", "/", says), allows_snippets=True)
-    assert answers(made, "/a") + answers(made, "/") == ["404", "app"]
-    assert "let a pod serve them" in told(made)["app"]
-
-
-@pytest.mark.parametrize(
-    ("snippet", "answer"),
-    [
-        ("ssl_verify_client on; ssl_client_certificate /absent;", "503"),
-        ("ssl_verify_client off;", "app"),
-        ("auth_basic staff; auth_basic_user_file /absent;", "403"),
-    ],
-)
-def test_a_login_that_needs_a_file_of_the_old_controller_lets_nobody_in(snippet, answer) -> None:
-    made = translated(ingress("app", "/", {"server-snippet": snippet}), allows_snippets=True)
-    assert answers(made, "/") == [answer]
-
-
-def test_a_login_of_a_snippet_is_rejected_next_to_one_of_an_annotation() -> None:
-    with pytest.raises(RejectedError, match="only one login"):
-        combine_routes(
-            "server-snippet", [{"pool": "other", "auth": {}}], [], {"users_file": "users"}
-        )
-
-
 @pytest.mark.parametrize("paths", ["/ /a/up", "/ /a/up:Exact", "/ /:Exact /a/up /longer/path"])
 @pytest.mark.parametrize(
     ("snippet", "answer"),
     [
         ("location /a { deny all; }", "app"),
         ("location ^~ /a/ { return 403; }", "app"),
-        ("location /a { allow 10.0.0.0/8; deny all; proxy_pass http://b.test; }", "app"),
+        ("location /a { allow 10.0.0.0/8; deny all; }", "app"),
         ("location ~ ^/a { deny all; }", "403"),
-        ("location ^~ /a { deny all; } location ~ env { proxy_pass http://b.test; }", "403"),
-        ("if ($uri ~ ^/a) { return 403; }", "403"),
-        ("if ($request_uri ~ ^/a) { return 403; }", "403"),
     ],
 )
 def test_a_longer_path_beats_the_prefix_of_a_snippet_or_gets_a_note(paths, snippet, answer) -> None:
@@ -244,17 +109,18 @@ def test_a_long_pattern_does_not_open_what_a_snippet_closes() -> None:
 
 
 def test_a_path_is_compared_with_a_limited_number_of_locations() -> None:
-    numbers = range(SHADOWING_ROUTES_MAX + 1)
+    numbers = range(SHADOWING_LOCATIONS_MAX + 1)
     snippet = "".join(f"location ~ ^/{n}$ {{ return 302 /to/{n}; }}" for n in numbers)
     app = ingress("app", f"/{numbers[-2]} /{numbers[-1]}", {"server-snippet": snippet})
     assert told(translated(app, allows_snippets=True))["app"].count("comes first") == 1
 
 
-def test_proxy_host_names_the_service_or_gets_a_note() -> None:
+def test_proxy_host_names_the_service_only_in_a_location() -> None:
     text = 'more_set_headers "To: $proxy_host";'
     made = translated(ingress("app", "/", {"configuration-snippet": text}), allows_snippets=True)
     assert dict(made.plain[0].headers.set_response) == {"To": "shop-app-80"}
-    assert told(translated(ingress("app", "/", {"server-snippet": text}), allows_snippets=True))
+    made = translated(ingress("app", "/", {"server-snippet": text}), allows_snippets=True)
+    assert told(made)["app"].startswith("rejected")
 
 
 @pytest.mark.parametrize("path", ["/a/env", "/a/env:Exact", "/%61/env", "/x/../a/env"])
@@ -305,7 +171,6 @@ def test_an_object_is_rejected_if_a_part_of_its_login_is_left_out(line: str) -> 
     ("line", "answer"),
     [
         ("rewrite ^ /check/a break;", "app"),
-        ("rewrite ^/(.*) /check/$1? break;", "app"),
         ("rewrite ^/old/(.*) /$1 last;", "app"),
         ("rewrite ^/old /new; rewrite ^ /other break;", "503"),
         ("rewrite ^/old /new; return 401;", "503"),
@@ -335,34 +200,6 @@ def test_an_object_is_rejected_if_its_snippet_lacks_the_location_of_its_login(na
     assert answers(made, "/") == ["503"]
 
 
-@pytest.mark.parametrize(
-    "block",
-    [
-        "proxy_pass http://192.0.2.7/v1$request_uri;",
-        "allow 10.0.0.0/8; deny all; proxy_pass http://192.0.2.7/v1$request_uri;",
-        "rewrite /v2/(.*) /$1 break; proxy_pass http://192.0.2.7;",
-        "rewrite ^/(.*)$ /new/$1 break; proxy_pass http://192.0.2.7;",
-    ],
-)
-def test_a_longer_path_wins_over_a_prefix_location_that_rewrites(block: str) -> None:
-    says = {"server-snippet": f"location /api {{ {block} }}"}
-    made = translated(ingress("web", "/", says), ingress("v2", "/api/v2"), allows_snippets=True)
-    assert answers(made, "/api/v2/x", "/") == ["v2", "web"]
-    assert answers(made, "/api/x") != ["web"]
-
-
-def test_a_regex_location_does_not_overtake_a_preferred_prefix_that_rewrites() -> None:
-    snippet = (
-        "location ^~ /api/ { proxy_pass http://192.0.2.7/v1$request_uri; }"
-        " location ~ js$ { proxy_pass http://192.0.2.8; }"
-    )
-    web = ingress("web", "/", {"server-snippet": snippet})
-    made = translated(web, ingress("docs", "/documents"), allows_snippets=True)
-    assert answers(made, "/api/a.js")[0].endswith(":/v1/api/a.js")
-    made = translated(web, ingress("v2", "/api/v2"), allows_snippets=True)
-    assert answers(made, "/api/v2/x") == ["v2"]
-
-
 def test_a_snippet_may_refuse_a_path_below_one_whose_access_rule_is_widened() -> None:
     snippet = {"configuration-snippet": "if ($uri = /api/metrics) { return 403; }"}
     api = ingress("api", "/api:ImplementationSpecific", snippet)
@@ -376,9 +213,7 @@ ONLY_OFFICE = "allow 10.0.0.0/8; deny all;"
 @pytest.mark.parametrize(
     ("snippet", "says", "warning"),
     [
-        (f"satisfy any; {ONLY_OFFICE}", LOGIN, "must pass the rules of both"),
         (ONLY_OFFICE, {**LOGIN, "satisfy": "any"}, "must pass the rules of both"),
-        ("satisfy any;", LOGIN | OFFICE, "must pass the rules of both"),
         ("return 302 https://c.test/;", {"permanent-redirect": "https://b.test"}, "no effect"),
         (ONLY_OFFICE, LOGIN, ""),
         ("add_header X-A b;", {**LOGIN, **OFFICE, "satisfy": "any"}, ""),
@@ -390,27 +225,6 @@ def test_a_snippet_that_is_not_combined_with_an_annotation_gets_a_warning(
     app = ingress("app", "/", {"configuration-snippet": snippet, **says})
     notes = told(translated(app, allows_snippets=True))
     assert warning in notes["app"] if warning else not notes
-
-
-@pytest.mark.parametrize(
-    ("name", "snippet", "warning"),
-    [
-        ("server", "location /a { proxy_pass http://upstream_balancer; }", "clients get 503"),
-        ("server", "location /a { grpc_pass grpc://upstream_balancer; }", "clients get 503"),
-        ("server", "location /a { proxy_pass http://upstream_balancer.example; }", ""),
-        ("server", 'set $proxy_upstream_name "-";', ""),
-        ("configuration", "if ($http_a) { set $proxy_upstream_name shop-b-80; }", "ROUTE LOST"),
-        ("configuration", "set $pass_access_scheme https;", "set the header itself"),
-        ("configuration", "set $other https;", ""),
-    ],
-)
-def test_a_snippet_that_steers_ingress_nginx_itself_gets_a_warning(
-    name: str, snippet: str, warning: str
-) -> None:
-    made = translated(ingress("web", "/", {f"{name}-snippet": snippet}), allows_snippets=True)
-    assert answers(made, "/") == ["web"]
-    assert bool(told(made)) == bool(warning)
-    assert warning in told(made).get("web", "")
 
 
 EVERYBODY = {"whitelist-source-range": "0.0.0.0/0,::/0"}
@@ -453,44 +267,175 @@ def test_a_solver_does_not_open_a_challenge_that_another_ingress_serves() -> Non
     assert answers(made, CHALLENGE) == ["403"]
 
 
-@pytest.mark.parametrize("location", ["/", "~ ^/", "~ .*"])
-def test_a_solver_does_not_open_a_location_of_the_server_snippet(location: str) -> None:
-    snippet = f"allow 10.0.0.0/8; deny all; location {location} {{ proxy_pass http://b.example; }}"
-    web = ingress("web", "/a", {"server-snippet": snippet})
-    solver = ingress("solver", f"{CHALLENGE}:Exact", EVERYBODY)
-    made = translated(web, solver, allows_snippets=True)
-    assert answers(made, CHALLENGE) == ["403"]
-    assert "clients must pass both" in told(made)["solver"]
+def translated_with(name: str, snippet: str, says: dict[str, str] | None = None) -> HostRoutes:
+    """Translate a host whose only path `/` has a snippet."""
+    app = ingress("app", "/", {f"{name}-snippet": snippet, **(says or {})})
+    return translated(app, allows_snippets=True)
 
 
-@pytest.mark.parametrize(("word", "answer"), [("include", "503"), ("send", "api")])
-def test_a_server_snippet_that_is_not_read_closes_its_host(word: str, answer: str) -> None:
-    snippet = f"# {word} no name\nmore_clear_input_headers X-User;"
-    objects = ingress("web", "/", {"server-snippet": snippet}), ingress("api", "/api")
-    assert answers(translated(*objects, allows_snippets=True), "/api") == [answer]
+@pytest.mark.parametrize("name", ["configuration", "server"])
+@pytest.mark.parametrize(
+    "snippet",
+    [
+        "frobnicate on;",
+        "include rules.conf;",
+        "set $a b;",
+        "satisfy any;",
+        "auth_basic staff; auth_basic_user_file /absent;",
+        "access_by_lua_block { ngx.exit(403) }",
+        "sub_filter secret xxx;",
+        "gzip on { deny all; }",
+        "if ($host = a.test) { deny all; }",
+        "if ($host = a.test) { if ($scheme = http) { return 403; } }",
+        "if ($host = a.test);",
+        "if ($host = *.test) { return 403; }",
+        "if ($host ~ ^A) { return 403; }",
+        "if ($arg_debug = 1) { return 403; }",
+        "if ($http_x) { return 403; }",
+        "if ($http_x ~ ^a*$) { return 403; }",
+        "if ($http_x = $host) { return 403; }",
+        "if ($request_uri ~ debug) { return 403; }",
+        "if ($request_uri ~ ^/a|debug) { return 403; }",
+        "if ($request_uri ~ token) { add_header Cache-Control no-store; }",
+        "if ($uri ~ ^/(a)) { return 302 /$1; }",
+        "if () { return 403; }",
+        "location /a { proxy_pass http://b.test; }",
+        "location /a { root /srv; }",
+        "location /a { location /a/b { deny all; } }",
+        "location /a* { deny all; }",
+        "location @a { return 403; }",
+        "location ~ /(?!a) { deny all; }",
+        "location ^~ /a { deny all; } location ~ b { return 404; }",
+        "limit_except GET { allow 10.0.0.0/8; deny all; }",
+        "deny unix:;",
+        "deny 192.0.2.1 192.0.2.2;",
+        "return 401;",
+        "return 403 a b;",
+        "return 200 $host;",
+        "return 301 https://b.test/$arg_to;",
+        "return 301 https://b.test/{1};",
+        "return 403; return 404;",
+        "rewrite ^/a /b sideways;",
+        "rewrite ^/a /$host break;",
+        "add_header X-A b sometimes;",
+        "add_header X-A $http_origin;",
+        "add_header X-A '{client}';",
+        "add_header Set-Cookie a=b;",
+        "more_set_headers -s 404 'X-A: b';",
+        "more_clear_input_headers 'X-User-*';",
+        "proxy_set_header X-A b; proxy_set_header x-a c;",
+        "expires modified 1d;",
+        "default_type a b;",
+        "add_header X-A b",
+        "}",
+    ],
+)
+def test_a_directive_or_argument_outside_the_list_rejects_its_object(
+    name: str, snippet: str
+) -> None:
+    made = translated_with(name, snippet)
+    assert told(made)["app"].startswith(f"rejected: {name}-snippet: ")
+    assert answers(made, "/", "/a") == ["503", "503"]
 
 
 @pytest.mark.parametrize(
-    ("directive", "action"),
+    ("snippet", "reason"),
     [
-        ('more_set_headers "{}: {}";', "set_response"),
-        ("add_header {} {};", "add_response"),
-        ('more_set_input_headers "{}: {}";', "set_request"),
-        ("proxy_set_header {} {};", "set_request"),
+        ("#" * (SNIPPET_CHARACTERS_MAX + 1), "characters"),
+        ("rewrite ^/a /b permanent;" * (SNIPPET_ROUTES_MAX + 1), "needs more than"),
+        ("deny 192.0.2.1;" * (ADDRESS_RULES_MAX + 1), "use `allowlist-source-range`"),
+    ],
+    ids=["long", "many routes", "many addresses"],
+)
+def test_a_snippet_that_is_too_large_is_rejected(snippet: str, reason: str) -> None:
+    assert reason in told(translated_with("server", snippet))["app"]
+
+
+@pytest.mark.parametrize(
+    ("snippet", "warning"),
+    [
+        ("server_tokens off; proxy_set_header Upgrade $http_upgrade;", ""),
+        ("# include nothing\nproxy_set_header Connection 'upgrade';", ""),
+        ("client_max_body_size 9m;", "use the annotation `proxy-body-size`"),
+        ("sub_filter '</head>' '<link></head>'; sub_filter_once on;", "has no effect"),
     ],
 )
-@pytest.mark.parametrize("name", ["X-Mode", "x-mode"])
-def test_a_paths_header_replaces_that_of_the_server_snippet(
-    directive: str, action: str, name: str
+def test_a_harmless_directive_is_left_out(snippet: str, warning: str) -> None:
+    made = translated_with("server", snippet)
+    assert made.plain == translated(ingress("app", "/")).plain
+    assert warning in told(made)["app"] if warning else not told(made)
+
+
+@pytest.mark.parametrize("name", ["configuration", "server"])
+@pytest.mark.parametrize("flag", ["", "last"])
+def test_a_rewrite_after_which_nginx_searches_again_blocks_its_requests(
+    name: str, flag: str
 ) -> None:
-    web = ingress("web", "/", {"server-snippet": directive.format("X-Mode", "host")})
-    api = ingress("api", "/api", {"configuration-snippet": directive.format(name, "path")})
-    made = translated(web, api, allows_snippets=True)
-    headers = [dict(getattr(route.headers, action)) for route in made.plain]
-    assert headers == [{name: "path"}, {"X-Mode": "host"}]
+    made = translated_with(
+        name, f"rewrite ^/old/(.*) /$1 {flag}; location /metrics {{ deny all; }}"
+    )
+    assert answers(made, "/", "/metrics", "/old/metrics") == ["app", "403", "503"]
+    assert "redirect instead" in told(made)["app"]
 
 
-def test_upstream_vhost_replaces_the_host_header_of_the_server_snippet() -> None:
-    says = {"server-snippet": "proxy_set_header Host b.test;", "upstream-vhost": "c.test"}
-    made = translated(ingress("web", "/", says), allows_snippets=True)
-    assert dict(made.plain[0].headers.set_request) == {"Host": "c.test"}
+def test_a_snippet_keeps_the_address_list_and_the_login_of_its_object() -> None:
+    made = translated_with("configuration", "rewrite ^/a/(.*) /$1 break;", LOGIN | OFFICE)
+    assert answers(made, "/a/b", "/b") == ["403", "403"]
+    assert [bool(route.auth) for route in made.plain if route.pool] == [True, True]
+
+
+def test_an_if_leaves_the_groups_of_rewrite_target_alone() -> None:
+    snippet = r"if ($request_uri ~* \.(js|css)) { expires 30d; }"
+    says = {"configuration-snippet": snippet, "rewrite-target": "/$1"}
+    made = translated(ingress("app", "/app/(.*)", says), allows_snippets=True)
+    assert answers(made, "/app/a.js", "/app/b") == ["app:/a.js", "app:/b"]
+    assert [bool(route.headers.set_on_status) for route in made.plain] == [True, False]
+
+
+def test_a_server_snippet_cannot_set_a_header_that_ingress_nginx_would_not_pass() -> None:
+    made = translated_with("server", "proxy_set_header X-User ann;")
+    assert "move it to a `configuration-snippet`" in told(made)["app"]
+
+
+def test_a_login_of_a_server_snippet_is_rejected_next_to_one_of_an_annotation() -> None:
+    snippet = "auth_request /a; location = /a { internal; proxy_pass http://b.example; }"
+    assert "only one" in told(translated_with("server", snippet, LOGIN))["app"]
+
+
+def test_the_answers_of_a_server_snippet_come_before_the_redirect_to_https() -> None:
+    says = {"server-snippet": "if ($scheme = http) { return 444; }"}
+    made = translated(ingress("app", "/", says, tls=TLS), allows_snippets=True)
+    assert answers(made, "/") == ["403"]
+
+
+MANY_LOCATIONS = "".join(f"location /{n} {{ }}" for n in range(GUARDED_CONDITIONS_MAX + 1))
+
+
+@pytest.mark.parametrize(
+    ("snippet", "blocked"),
+    [
+        ("location /internal { return 302 /; }", "/internal/a"),
+        ("location ~* ^/INTERNAL/ { proxy_pass http://b.test; }", "/internal/a"),
+        ("location = /internal/a { root /srv; }", "/internal/a"),
+        ("rewrite ^/internal /index.html last;", "/internal/a"),
+        ("if ($uri ~ ^/internal) { return 301 /; }", "/internal/a"),
+        ("if ($host = www.a.test) { return 301 https://a.test; }", ""),
+        ("server_tokens off; add_header X-A $uri; location @a { deny all; }", ""),
+        ("if ($arg_debug) { return 302 /; }", "/ /internal/a"),
+        ("location ~ /(?!a) { return 302 /; }", "/ /internal/a"),
+        ("return 302 https://b.test;", "/ /internal/a"),
+        ("frobnicate on;", "/ /internal/a"),
+        ("location /internal {", "/ /internal/a"),
+        pytest.param(MANY_LOCATIONS, "/ /internal/a", id="many locations"),
+    ],
+)
+def test_a_rejected_server_snippet_blocks_what_it_may_hide(snippet: str, blocked: str) -> None:
+    docs = ingress("docs", "/docs", {"server-snippet": snippet})
+    solver = ingress("solver", CHALLENGE, EVERYBODY)
+    expected = ["503" if path in blocked.split() else "app" for path in ("/", "/internal/a")]
+    for objects in ((docs, ingress("other/app", "/")), (ingress("app", "/"), docs)):
+        made = translated(*objects, solver)
+        assert answers(made, "/", "/internal/a", CHALLENGE) == [*expected, "solver"]
+        assert not blocked or "shop/docs" in told(made)["app"]
+    older = translated(ingress("other/app", "/"), docs)
+    assert answers(older, "/", "/internal/a") == ["app", "app"]

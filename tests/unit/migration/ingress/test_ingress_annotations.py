@@ -78,7 +78,7 @@ def test_backends_are_verified_by_the_name_that_an_annotation_gives() -> None:
     ("annotations", "note"),
     [
         (["denylist-source-range: inside"], "so everybody gets 503"),
-        (["configuration-snippet: 'include office.conf;'"], "CLOSED NOW: configuration-snippet"),
+        (["configuration-snippet: 'include office.conf;'"], "is rejected, so everybody gets 503"),
         (["auth-url: 'http://a.example/'", "auth-snippet: x"], "CLOSED NOW: auth-snippet"),
         (["enable-cors: 'true'", "cors-allow-origin: 'a, b'"], "expected a scheme and a host"),
         (["limit-rps: '5'", "limit-rpm: '9'"], "only `limit-rpm` applies"),
