@@ -248,7 +248,7 @@ sim: $(STAMP)
 		$(if $(NODES),--nodes $(NODES)) $(if $(STEPS),--steps $(STEPS)) $(if $(ROLL),--roll $(ROLL)) $(if $(START),--start) $(if $(SICK),--sick) $(if $(WITNESS),--witness) $(if $(PARTIAL),--partial)
 
 # Compare imported configurations with HAProxy, nginx and Squid: PROXY=nginx SEED=7 SAMPLES=500;
-# ONLY=access, edits, received or routing.
+# ONLY=access, edits, received, routing or snippets.
 beside: $(STAMP)
 	$(BIN)/python -m tests.peers.beside $(PROXY) $(if $(SEED),--seed $(SEED)) --samples $(or $(SAMPLES),500) $(if $(ONLY),--only $(ONLY))
 

@@ -4,9 +4,11 @@ import argparse
 import random
 import sys
 import tempfile
+from collections import Counter
 from pathlib import Path
 
 from meshlb.foreign_config.source import SourceKind
+from tests.peers.beside import snippets
 from tests.peers.beside.access.comparison import LET_IN, SILENT, AccessDialect, Comparison, Finding
 from tests.peers.beside.access.haproxy import HAProxyAccess
 from tests.peers.beside.access.nginx import NginxAccess
@@ -29,7 +31,7 @@ def main() -> None:
     parser.add_argument("proxies", nargs="*", choices=[[], *DIALECTS, "squid"], default=[])
     parser.add_argument("--seed", type=int, default=random.randrange(1 << 32))
     parser.add_argument("--samples", type=int, default=500, help="of each proxy")
-    parser.add_argument("--only", choices=["routing", "access", "edits", "received"])
+    parser.add_argument("--only", choices=["routing", "access", "edits", "received", "snippets"])
     parser.add_argument("--shown", type=int, default=4, help="findings of each kind to shrink")
     chosen = parser.parse_args()
     print(f"seed {chosen.seed}", flush=True)
@@ -43,6 +45,7 @@ def main() -> None:
                 ("access", compare_access),
                 ("edits", compare_edits),
                 ("received", compare_received),
+                ("snippets", compare_snippets),
             )
             if chosen.only in (None, name) and proxy != ("nginx" if name == "received" else "squid")
             for difference in compare(
@@ -92,6 +95,17 @@ def compare_received(proxy: str, chance: random.Random, count: int, shown: int) 
         found = list(comparison.differences([comparison.sample(chance) for _ in range(count)]))
         print(f"{proxy}, received: {dict(comparison.counts)}, {len(found)} differ", flush=True)
         print(*sorted(found, key=len)[:shown], sep="\n", flush=True)
+    return found
+
+
+def compare_snippets(proxy: str, chance: random.Random, count: int, shown: int) -> list[str]:
+    """Return how a node and nginx differ for the snippets of Ingress objects, and print some."""
+    if proxy != "nginx":
+        return []
+    counts = Counter[str]()
+    with tempfile.TemporaryDirectory() as folder:
+        found = sorted(snippets.sweep(chance, count, Path(folder), counts), key=len)
+    print(f"snippets: {dict(counts)}, {len(found)} differ", *found[:shown], sep="\n", flush=True)
     return found
 
 

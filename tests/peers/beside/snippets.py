@@ -26,6 +26,9 @@ from tests.peers.harness.ports import free_port
 HEADERS_MORE = Path("/usr/lib/nginx/modules/ngx_http_headers_more_filter_module.so")
 """Debian's module for `more_set_headers`. Without it, the samples lack such directives."""
 
+BATCH = 100
+"""Samples for one nginx and one node."""
+
 TESTS = (
     *("$host = HOST", "$host != HOST", "$host = b.test", "$host ~ ^h", "$host !~* ^H"),
     *("$scheme = http", "$scheme != http", "$request_method = POST"),
@@ -116,6 +119,16 @@ def sample(chance: random.Random, *, has_more: bool) -> Sample:
     both = chance.sample(Sample._fields, 2)
     kinds = chance.choice((["server"], ["configuration"], both))
     return Sample(*(block(kind) if kind in kinds else "" for kind in Sample._fields))
+
+
+def sweep(chance: random.Random, count: int, folder: Path, counts: Counter[str]) -> Iterator[str]:
+    """Yield the differences of `count` new samples."""
+    module = HEADERS_MORE if HEADERS_MORE.exists() else None
+    for begin in range(0, count, BATCH):
+        size = min(BATCH, count - begin)
+        samples = [sample(chance, has_more=module is not None) for _ in range(size)]
+        (folder / str(begin)).mkdir()
+        yield from differences(samples, folder / str(begin), counts, module)
 
 
 def differences(
