@@ -23,9 +23,7 @@ HALF_CLOSE_ADVICE: Final = (
 )
 
 NGINX_DEFAULTS: Final = {
-    "client_max_body_size 1m": "larger bodies are accepted: set `max_body` of the routes",
     "proxy_next_upstream error timeout": RETRIES_ADVICE,
-    "underscores_in_headers off": UNDERSCORES_ADVICE,
     "proxy_hide_header Server": "clients see the `Server` and `X-Accel-*` headers of applications: "
     "list them in `remove_response`",
     "keepalive_timeout 75s": "idle clients are closed after 60 s: behind a load balancer, set "
@@ -37,7 +35,7 @@ NGINX_DEFAULTS: Final = {
 """The advice for each default of an nginx `location` with `proxy_pass`."""
 
 INGRESS_NGINX_DEFAULTS: Final = {
-    "proxy-body-size 1m": NGINX_DEFAULTS["client_max_body_size 1m"],
+    "proxy-body-size 1m": "larger bodies are accepted: set `max_body` of the routes",
     "proxy-next-upstream error timeout": RETRIES_ADVICE,
     "enable-underscores-in-headers false": UNDERSCORES_ADVICE,
     "the controller's ConfigMap": "its settings, such as `global-auth-url`, are not carried over",

@@ -65,30 +65,6 @@ class SourceText(Protocol):
         """The text of the line or directive."""
 
 
-class UsedLines:
-    """Records which lines a reader has converted, so that the remaining ones can get a note.
-
-    A line can be marked everywhere, or only for one block in which it applies. Lines and blocks are
-    compared by identity, because one file may be included in several places.
-    """
-
-    def __init__(self) -> None:
-        self._used: dict[tuple[int, int], object] = {}
-        """The marked (line, block) pairs, by their ids."""
-
-    def mark(self, *lines: object, at: object = None) -> None:
-        """Record that `lines` are converted with all their arguments, or have a note.
-
-        `at` is the block for which that is so; None stands for all blocks.
-        """
-        for line in lines:
-            self._used[id(line), id(at)] = line, at  # This keeps their ids from being reused.
-
-    def is_marked(self, line: object, at: object = None) -> bool:
-        """Return whether `line` was marked for the block `at`, or for all blocks."""
-        return (id(line), id(at)) in self._used or (id(line), id(None)) in self._used
-
-
 @dataclass(slots=True)
 class Note:
     """The line numbers and options that share one piece of advice; the dicts are ordered sets."""

@@ -42,6 +42,9 @@ URL_HASH_ADVICE: Final = (
 _ONE_PART_ADVICE: Final = (
     NOT_STICKY + "a rule reads only one part of a request: check the pool's key"
 )
+_ONE_SPELLING_ADVICE: Final = (
+    NOT_STICKY + "a rule finds a parameter only in this upper and lower case"
+)
 _HOST_DROPPED_ADVICE: Final = (
     "the host is no longer part of the key, so equal keys of all hosts are together"
 )
@@ -52,7 +55,12 @@ _WHOLE_URL_ADVICE: Final = (
 _SESSION_ID_PARAMETERS: Final = ("jsessionid", "phpsessid")
 """The URL parameters that hold the session id of a single client."""
 _EXTRACTS_PARAMETER: Final = re.compile(
-    r"(?:[^=]*[^\w=\\/;-]|\\b)?(?P<name>[\w-]+)=(?P<value>\([^()]*\))[^=]*"
+    # Before the name: nothing, or anything that ends where a parameter may begin.
+    r"(?P<any_case>\(\?i\))?"
+    r"(?:[^=|]*(?:\[[\\?&;]+\]|\\\?|&|\(\?:[\\?&^|;]+\)|(?<!\\)\.[*+]\??|\\b))?"
+    r"(?P<name>[\w-]+)=(?P<value>\([^()]*\))"
+    # After the value: nothing that the value would have to leave over.
+    r"(?:&\??|\(\?:[&$|#.*]+\)\??)?(?:\.\*)?\$?"
 )
 """Matches a regular expression that extracts one query parameter, such as `[?&]room=([^&]+)`."""
 _CAPTURES_PATH: Final = re.compile(r"\^\(\[\^\\?\?\][*+]\)")
@@ -130,6 +138,7 @@ class ForeignKey:
         # No sticky rule reads the whole URL, so find out which part of it the expression reads.
         if self.by == "target" and (parameter := _EXTRACTS_PARAMETER.fullmatch(regex)):
             key = replace(self, by="query", name=parameter["name"], note="")
+            key = key.with_note(_ONE_SPELLING_ADVICE) if parameter["any_case"] else key
             # A group such as `([^&]+)` or `(.*)` takes the whole value, and needs no expression.
             is_whole_value = re.fullmatch(r"\((?:\[\^[&#;]+\]|\.)[*+]\??\)", parameter["value"])
             regex = "" if is_whole_value else f"^{parameter['value']}"

@@ -364,7 +364,8 @@ class Variables:
         forms = [unknown_condition(operand.lstrip("!$"), if_block.text)] * 2
         for name in filter(_identifies_client, re.findall(r"\$\{?(\w+)", operator + value)):
             forms = [unknown_condition(name, if_block.text)] * 2  # As in `-f /banned/$remote_addr`.
-        if _VARIABLE.fullmatch(operand) and re.fullmatch(r"(?:!?(?:=|~\*?))?", operator):
+        is_comparison = len(words) == 3 and re.fullmatch(r"!?(?:=|~\*?)", operator)
+        if _VARIABLE.fullmatch(operand) and (is_comparison or len(words) == 1):
             for strictly in (False, True):
                 with contextlib.suppress(TooManyCasesError, ExpressionError):
                     if not self._is_set_elsewhere(operand, operator, value):

@@ -61,10 +61,7 @@ _HTTP_ADVICE: Final = {
     "resolver": RESOLVER_ADVICE,
     "real_ip_header set_real_ip_from": "see `trusted_proxies` and `proxy_protocol` of the listener",
     "types": "meshlb has its own list of media types for files",
-    "underscores_in_headers": defaults.UNDERSCORES_ADVICE,
     "proxy_pass_request_body": "meshlb always forwards the body of a request",
-    "proxy_pass_request_headers": "backends get neither cookies nor `Authorization`, but all "
-    "other headers: name these in `remove_request`",
     "add_after_body add_before_body ssi sub_filter": _BODIES_UNCHANGED_ADVICE,
     "image_filter js_body_filter xslt_stylesheet": _BODIES_UNCHANGED_ADVICE,
     "add_trailer": "only applications can send trailers",
@@ -99,13 +96,16 @@ _ACCESS_DIRECTIVE_NAMES: Final = """
     auth_gss auth_jwt auth_jwt_require auth_ldap auth_oidc auth_pam auth_request auth_require deny
     js_access modsecurity rewrite_by_lua rewrite_by_lua_block rewrite_by_lua_file secrulesenabled
     server_rewrite_by_lua_block server_rewrite_by_lua_file ssl_crl ssl_ocsp ssl_reject_handshake
-    testcookie
+    testcookie grpc_ssl_crl proxy_ssl_crl proxy_pass_request_headers
 """
 ACCESS_DIRECTIVES: Final = frozenset(_ACCESS_DIRECTIVE_NAMES.split())
 """Directives that refuse some requests. Others, such as `valid_referers`, leave that to an `if`."""
 
 _ACCESS_RULE_ADVICE: Final = {
     "include": MISSING_FILE_ADVICE,
+    **dict.fromkeys(("grpc_ssl_crl", "proxy_ssl_crl"), "meshlb accepts revoked backends too"),
+    "proxy_pass_request_headers": "backends would get all headers but cookies and `Authorization`: "
+    "name them in `remove_request`",
     "ssl_ocsp": "meshlb does not ask whether certificates of clients are revoked: name the "
     "authority's revocation list in `client_crl` of `tls`",
     "ssl_reject_handshake": "clients that ask for this host get the default certificate",
@@ -125,6 +125,11 @@ _refuses_nobody = re.compile(
     re.VERBOSE,
 ).fullmatch
 """Matches the names of further directives that refuse nobody, and so need only a note."""
+
+_is_harmless_with_any_words = re.compile(
+    r"\w+_(?:buffering|buffers|size|timeout)|access_log|add_header|brotli|gzip|http2|limit_req"
+).fullmatch
+"""Matches the converted directives in which no word that is left over can restrict access."""
 
 _DIRECTIVES_BY_FEATURE: Final = {
     "proxy_tls": re.compile(r"proxy_ssl_\w+"),
@@ -207,12 +212,17 @@ def as_lost_rule(directive: Directive, *, in_stream: bool = False) -> LostAccess
 
 
 def report_unused(scope: Scope, features: Container[str], notes: Notes) -> Iterator[LostAccessRule]:
-    """Yield the lost access rules among the unused directives of `scope`; note the others.
+    """Yield the lost access rules among the unused directives and words of `scope`; note others.
 
     `features` has the features that the block uses, which are keys of `_DIRECTIVES_BY_FEATURE`.
     """
     in_stream = scope.blocks[-1].name == "stream"
-    for directive in scope.unused():
+    for block in scope.use(*scope.blocks):
+        yield from report_left_over(block, scope, notes)
+    for directive in scope.in_force():
+        if scope.usage.is_read(directive, scope.handling_block):
+            yield from report_left_over(directive, scope, notes)
+            continue
         required_feature = next(
             (
                 feature
@@ -227,6 +237,16 @@ def report_unused(scope: Scope, features: Container[str], notes: Notes) -> Itera
             yield lost_rule
         elif advice := advice_for(directive, in_stream=in_stream):
             notes.add(directive.place, directive.text if in_stream else directive.name, advice)
+
+
+def report_left_over(directive: Directive, scope: Scope, notes: Notes) -> Iterator[LostAccessRule]:
+    """Note the words left in `directive`, or yield it as a lost rule if they may restrict."""
+    if words := scope.usage.left_over(directive, scope.handling_block):
+        advice = f"`{' '.join(words)}` is not converted in this line"
+        if _is_harmless_with_any_words(directive.name):
+            notes.add_for_line(directive, advice)
+        else:
+            yield LostAccessRule(directive, f"{advice}, and may restrict access")
 
 
 def advice_for(directive: Directive, *, in_stream: bool = False) -> str:

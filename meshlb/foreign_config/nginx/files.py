@@ -226,5 +226,4 @@ def set_cache_control(options: Options, scope: Scope) -> None:
     for directive in scope.peek("expires"):
         if value := cache_control_of(directive):
             edit_on_status(options, NGINX_SUCCESS_STATUSES, "set_response", "Cache-Control", value)
-            # The directive counts as converted only for the location that handles these requests.
-            scope.usage.mark(directive, at=scope.handling_block)
+            scope.use(directive)

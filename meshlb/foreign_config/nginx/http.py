@@ -98,6 +98,9 @@ _TLS_HOSTS_ADVICE: Final = (
     "`hosts` in `tls` cannot have this server's patterns of names: list each name there, or give "
     "this site a listener of its own"
 )
+_UNDERSCORES_ADVICE: Final = (
+    "another server at this address dropped such headers, so all do: see `drop_underscore_headers`"
+)
 _IDLE_TIMEOUT_ADVICE: Final = "a listener has one time for all silent clients: see `timeouts.idle`"
 
 _HostRoutes = tuple[tuple[int, int], Condition, Sequence[RouteDraft]]
@@ -285,7 +288,9 @@ class _HttpReader:
         sockets: dict[Address, ListenSocket] = {}
         for split in self.http.find_all("split_clients"):
             if split.value == "$otel_trace_id":  # It samples traces, which `read_tracing` converts.
-                scope.usage.mark(split)
+                scope.use(split)
+        for table in scope.use_own("geo", "limit_req_zone", "map", "upstream"):
+            scope.usage.report_left_over(table, self.draft, None)
         # The parser leaves an `include` in the tree if its file is missing.
         for table in self.http.find_all("geo", "map"):
             for include in table.find_all("include"):
@@ -387,6 +392,8 @@ class _HttpReader:
         if "on" in {scope.use_value(name) for scope in scopes for name in ("gzip", "brotli")}:
             listener.options["compress"] = True
         _read_header_limits(socket, listener)
+        if not self.http_block.is_snippet:
+            self._read_underscores(socket, listener)
         for scope in scopes:
             self._read_client_limits(scope, listener)
         read_log(scopes, listener, self.notes)
@@ -402,6 +409,21 @@ class _HttpReader:
                 "hosts, paths and conditions"
             )
             raise UnreadableError(f"{socket.source_line}: {advice}") from None
+
+    def _read_underscores(self, socket: ListenSocket, listener: ListenerDraft) -> None:
+        """Drop headers with underscores, unless all servers at one address passed them on."""
+        passing = [
+            server
+            for server in socket.servers
+            if server.scope.use_value("underscores_in_headers") == "on"
+            or server.scope.use_value("ignore_invalid_headers") == "off"
+        ]
+        for server in socket.servers:
+            server.scope.use_all("ignore_invalid_headers")
+        if len(passing) < len(socket.servers):
+            listener.options["drop_underscore_headers"] = True
+            for server in passing:
+                self.notes.add(server.block.place, "underscores_in_headers on", _UNDERSCORES_ADVICE)
 
     def _read_client_limits(self, server: Scope, listener: ListenerDraft) -> None:
         """Wait for idle clients at least as long as `server` and its locations did.

@@ -16,6 +16,7 @@ from typing import Final
 
 from meshlb.foreign_config.nginx.conditions import CLIENT_ADDRESS_VARIABLES
 from meshlb.foreign_config.nginx.parser import Directive
+from meshlb.foreign_config.notes import NOT_STICKY
 from meshlb.foreign_config.session_keys import (
     HOST,
     PATH,
@@ -36,6 +37,10 @@ _WITH_QUERY: Final = re.compile(r"\$uri(?:\$is_args|\?)?\$(?:args|query_string)\
 """Matches the path followed by the query, which is treated like `$request_uri`."""
 _TRUNCATED_VARIABLE: Final = re.compile(r"\$(?:cookie|http)_\w+[.-]\w")
 """Matches `$cookie_connect.sid`, which nginx reads as `$cookie_connect` plus the text `.sid`."""
+
+_COMPUTED_COOKIE: Final = re.compile(r"(?i:set-cookie: *)?(\w+)=[^;&]*\$")
+"""Matches the value of a `Set-Cookie` with a variable; the group is the cookie's name."""
+_UNSET_COOKIE_ADVICE: Final = NOT_STICKY + "nginx set the cookie of this key, and meshlb does not"
 
 _NAMED_GROUP: Final = re.compile(r"\(\?P?<(\w+)>")
 _IF_CONDITION: Final = re.compile(r"\( ?(\$\w+) ?(?:(!?=|!?~\*?) (.*?) ?)?\)")
@@ -213,7 +218,30 @@ class UpstreamKeys:
                 variables.enter(block)
             # No further regex follows, so keys that differ only in this mark count as one.
             keys += (replace(key, is_altered=False) for key in variables.keys_of(text))
-        return distinct_keys(keys)
+        own = [key for key in keys if key.by == "app-cookie" and key.name.lower() in self._cookies]
+        if not own:
+            return distinct_keys(keys)
+        # Nobody sets that cookie any more. meshlb's own replaces it if it only tells clients apart.
+        if all(key in own or key.by in ("", "source-ip") for key in keys):
+            return [ForeignKey("cookie")]
+        return distinct_keys(key.with_note(_UNSET_COOKIE_ADVICE) for key in keys)
+
+    @cached_property
+    def _cookies(self) -> set[str]:
+        """The lower-case names of the cookies to which nginx itself gives a computed value."""
+        names = set[str]()
+        blocks = [self._block]
+        for block in blocks:  # The loop appends the nested blocks, and so visits them too.
+            blocks += block.find_all("server", "location", "if", "map")
+            # The cookie may be put together in a variable.
+            lines = block.find_all("add_header", "more_set_headers", "set")
+            for line in (block.block or ()) if block.name == "map" else lines:
+                cookies = filter(None, map(_COMPUTED_COOKIE.match, line.words))
+                names.update(cookie[1].lower() for cookie in cookies)
+            if any(switch.value in ("on", "v1") for switch in block.find_all("userid")):
+                names.add("uid")
+            names.update(name.value.lower() for name in block.find_all("userid_name"))
+        return names
 
     @cached_property
     def _chains_by_upstream(self) -> Mapping[str, list[tuple[Directive, ...]]]:

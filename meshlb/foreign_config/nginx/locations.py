@@ -22,7 +22,9 @@ from meshlb.foreign_config.routing.expressions import (
 from meshlb.records import dataclass
 
 _LOOKAROUND: Final = re.compile(r"(?<!\\)\(\?<?[=!](?:\\.|[^\\()]|\([^()]*\))*\)")
-_PASS_DIRECTIVES: Final = ("proxy_pass", "grpc_pass", "fastcgi_pass", "uwsgi_pass", "scgi_pass")
+_PASS_DIRECTIVES: Final = tuple(
+    f"{module}_pass" for module in ("proxy", "grpc", "fastcgi", "uwsgi", "scgi", "memcached")
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -80,27 +82,23 @@ class Locations:
             yield LocationRule(all_of([enclosing, _exact_path(path)]), scope)
 
         # nginx redirects `/app` to `/app/` if that location has a backend, and none is for `/app`.
-        for path, location in self.prefixes.items():
-            without_slash = path.rstrip("/")
-            has_own_location = without_slash in self.exact or without_slash in self.prefixes
-            if (
-                without_slash not in ("", path)
-                and _has_backend(location.scope)
-                and not has_own_location
-            ):
-                yield LocationRule(
-                    all_of([enclosing, _exact_path(without_slash)]),
-                    location.scope,
-                    slashless_path=without_slash,
-                )
+        for path, scope in (
+            *self.exact.items(),
+            *((p, it.scope) for p, it in self.prefixes.items()),
+        ):
+            slashless = path.removesuffix("/")
+            has_own_location = slashless in self.exact or slashless in self.prefixes
+            if slashless not in ("", path) and _has_backend(scope) and not has_own_location:
+                where = all_of([enclosing, _exact_path(slashless)])
+                yield LocationRule(where, self.exact.get(path, scope), slashless_path=slashless)
 
         # A prefix with `^~` or with nested locations needs its rules before those of the regexes.
         regexes = [*self.regexes, *outer_regexes]
-        early_prefixes = [
+        early_prefixes = {
             path
             for path, location in self.prefixes.items()
             if location.skips_regexes or location.nested
-        ]
+        }
         longest_first = sorted(self.prefixes.values(), key=lambda location: -len(location.text))
         late_prefixes = []
         for location in longest_first:

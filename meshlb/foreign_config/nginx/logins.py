@@ -33,7 +33,7 @@ from meshlb.foreign_config.nginx.access import (
     sees_same_address,
 )
 from meshlb.foreign_config.nginx.conditions import IfCondition, Variables
-from meshlb.foreign_config.nginx.directives import as_lost_rule
+from meshlb.foreign_config.nginx.directives import as_lost_rule, report_left_over
 from meshlb.foreign_config.nginx.parser import Directive
 from meshlb.foreign_config.nginx.pools import HttpBlock
 from meshlb.foreign_config.nginx.syntax import Scope
@@ -167,6 +167,8 @@ class ServerAccess:
                     self.http.lost_rules.append(lost_rule)
                 elif directive.name != "auth_basic_user_file":
                     self.http.add_lost_rule(directive, HOW_TO_REFUSE_ADVICE)
+            for directive in scope.use(*limit_except.block or ()):
+                self.http.lost_rules += report_left_over(directive, scope, self.http.notes)
 
             # The rules lost within this block concern only the methods that it restricts.
             self.http.lost_rules[first_new:] = [
@@ -271,6 +273,8 @@ def _read_auth_request(scope: Scope, directive: Directive, server: ServerAccess)
 
     tls = http.tls_for(location, "proxy_", url[2]) if url[1] == "https" else None
     pool = http.pool_for(proxy_pass.place, url[2], tls, http2=False)
+    if tls and tls["verify"]:
+        http.lost_rules += filter(None, map(as_lost_rule, location.peek("proxy_ssl_crl")))
     # Work out the path that the service gets. `url[3]` is the path in `proxy_pass`, if any.
     path = directive.words[0]
     if "$" in proxy_pass.value:  # With a variable, that path replaces all of the requested one.
@@ -394,6 +398,7 @@ def _read_subrequest(
 
     # nginx skips the access phase of a subrequest, and `_is_diverted` has checked its script.
     skipped = {"allow", "deny", "break", "if", "internal", "return", "rewrite", *LOGIN_DIRECTIVES}
+    skipped |= {"proxy_pass_request_headers", "proxy_ssl_crl"}  # They are dealt with above.
     http.lost_rules += filter(
         None,
         map(as_lost_rule, location.blocks[0].find_all(*location.blocks[0].child_names - skipped)),

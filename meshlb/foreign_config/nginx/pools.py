@@ -58,6 +58,8 @@ from meshlb.model import Address, UnixAddress
 _SERVER_FLAGS: Final = frozenset(("backup", "max_conns", "route", "slow_start", "weight"))
 """The flags of a `server` that are carried over."""
 
+_BALANCING_DIRECTIVES: Final = ("fair", "hash", "ip_hash", "least_conn", "queue", "sticky")
+
 _STICKY_FLAGS: Final = frozenset(("cookie", "httponly", "no_fallback", "secure"))
 """The words in `sticky` that have no `=`, and yet are not the cookie's name."""
 _TIME: Final = re.compile(r"(\d{1,10})(ms|[smhdwMy]?)", re.ASCII)
@@ -103,6 +105,9 @@ def add_upstream(draft: Draft, upstream: Directive, keys: UpstreamKeys) -> PoolD
     # `sticky` finds the backend of a known client; the other methods choose one for a new client.
     for directive in sorted(upstream.block or (), key=lambda child: child.name != "sticky"):
         _read_upstream_directive(draft, pool, directive, sticky_rules, partial(keys.keys_of, name))
+    scope = Scope((upstream,))
+    for directive in scope.use_own(*_BALANCING_DIRECTIVES):
+        scope.usage.report_left_over(directive, draft, None)
     _set_old_proxy(draft.notes, pool, upstream, [*filter(None, servers)], sticky_rules)
 
     # A cookie without `expires` is valid until the browser is closed, so a rule without a `ttl`
@@ -347,11 +352,8 @@ def tls_to_backends(
         tls["ca"] = str(directory / authority.value)
         if not is_snippet and not os.path.isfile(tls["ca"]):
             notes.add_for_line(authority, "found no such file; put it there, and import again")
-    if (crl := scope.use_last(f"{module}ssl_crl")) is not None and verifies:
-        # `exposes` warns that something which nginx refused is now let through.
-        notes.add_for_line(
-            crl, "meshlb also accepts revoked certificates from backends", exposes=True
-        )
+    if not verifies:
+        scope.use_last(f"{module}ssl_crl")  # Otherwise it is a lost access rule.
 
     # nginx uses this name to verify the certificate, and for SNI.
     name = scope.use_value(f"{module}ssl_name")

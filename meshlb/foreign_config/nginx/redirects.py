@@ -1,11 +1,25 @@
 """Converts `return` and `rewrite` of nginx into the redirects and fixed answers of routes."""
 
 import re
-from collections.abc import Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Final
 
-from meshlb.foreign_config.draft import Options, fixed_answer, is_valid_option, refusal_option
+from meshlb.foreign_config.draft import (
+    NGINX_NO_RESPONSE,
+    Options,
+    fixed_answer,
+    is_valid_option,
+    refusal_option,
+)
 from meshlb.foreign_config.nginx.parser import Directive
+from meshlb.foreign_config.nginx.templates import (
+    Variable,
+    path_in,
+    pieces_of,
+    substituted,
+    variables_in,
+    without_query_variable,
+)
 from meshlb.foreign_config.routing.criteria import ALWAYS, Condition
 from meshlb.foreign_config.routing.expressions import PathExpression, path_expression
 
@@ -19,20 +33,21 @@ _REDIRECT_STATUSES: Final = {
     "308": 308,
 }
 """The status for each flag of `rewrite`, and for each code of `return`, that redirects."""
-_ANY_PATH: Final = re.compile(
-    r"\^?/?|\^?/?\??(?:\.\*|\((?:\?P?<(?P<name>\w+)>)?/?\??\.\*\))\$?", re.ASCII
+_WHOLE_PATH: Final = re.compile(
+    r"\^?(?P<slash>/\??)?\((?:\?P?<(?P<name>\w+)>)?(?(slash)|(?:/\??)?)\.\*\)\$?", re.ASCII
 )
-"""Matches the regex of a `rewrite` that accepts every path; `name` is that of its named group."""
-
+"""Matches a regex whose group captures the whole path, or all of it after the first `slash`."""
+_PATH_AFTER_SLASH: Final = "^/(.*)"
 _ABSOLUTE_URL: Final = re.compile(r"https?://|\$scheme")
 """Matches the beginning of a replacement that makes a `rewrite` redirect even without a flag."""
-_ORIGIN_AND_REST: Final = re.compile(r"(https?://[^/?]+)?(.*)", re.DOTALL)
+_ORIGIN_AND_REST: Final = re.compile(r"(https?://[^/?$]+)?(.*)", re.DOTALL)
 """Splits a URL into its origin, if it has one, and the rest."""
-_SAME_HOST_OVER_HTTPS: Final = re.compile(r"https://(?:www\.)?\$(?:\{?http_)?(?:host|server_name)")
-_SAME_PATH: Final = re.compile(r"/?\$(?:request_uri|uri(?:\$is_args\$args|\?\$args)?)\??")
-"""Matches the variables that repeat the request's own path, with or without its query."""
-_QUERY: Final = re.compile(r"(?:\$is_args|[?&])\$(?:args|query_string)\Z")
-_HOST_NAME: Final = re.compile(r"[\w-]+(?:\.[\w-]+)*", re.ASCII)
+_SAME_HOST_OVER_HTTPS: Final = re.compile(r"https://(?:www\.)?\$(?:(?:http_)?host|server_name)")
+
+_REPEATED_QUERY_ADVICE: Final = "nginx put the query into this address twice, and meshlb only once"
+_LOST_PORT_ADVICE: Final = (
+    "`{host}` has no port: add the one that clients use to `redirect` of the route"
+)
 
 
 def is_error_return(directive: Directive) -> bool:
@@ -49,7 +64,7 @@ def is_redirecting_rewrite(rewrite: Directive) -> bool:
 
 def redirects_to_https(directive: Directive) -> bool:
     """Return whether a directive redirects clients to the same site over TLS."""
-    return any(_SAME_HOST_OVER_HTTPS.match(word) for word in directive.words)
+    return any(_SAME_HOST_OVER_HTTPS.match(substituted(word, {})) for word in directive.words)
 
 
 def may_be_at_target(target: str, scheme: str) -> bool:
@@ -63,8 +78,7 @@ def may_be_at_target(target: str, scheme: str) -> bool:
 
 def responses_of(
     directive: Directive,
-    scheme: str,
-    server_names: Sequence[str] = (),
+    constants: Mapping[str, str],
     *,
     kind: str = "",
     path_regex: PathExpression | None = None,
@@ -74,99 +88,99 @@ def responses_of(
     The result is empty if routes cannot respond in the same way.
 
     Args:
-        scheme: the scheme of the listener.
-        server_names: the names of the server.
+        constants: the variables that have one value for all requests, such as `scheme`.
         kind: the media type for the text of a `return`.
         path_regex: the regex to whose groups `$1` refers.
     """
     if directive.name == "rewrite":
-        return _rewrite_responses(directive, scheme, server_names)
+        pattern, url, flag = (*directive.words, "", "", "")[:3]
+        expression = path_expression(pattern)
+        options = expression and _redirect(_rewritten_url(pattern, url), constants, expression)
+        status = {"redirect_status": _REDIRECT_STATUSES.get(flag, 302)}
+        return [(expression.condition, options | status)] if expression and options else []
+
     code, url = (*directive.words, "", "")[:2]
     if len(directive.words) == 1 and ":" in code:  # `return URL;` means a 302.
         code, url = "302", code
-    if code in _REDIRECT_STATUSES:
-        return _redirect_responses(ALWAYS, url, code, scheme, server_names, path_regex)
+    if code.isdigit() and code in _REDIRECT_STATUSES:
+        options = _redirect(url, constants, path_regex)
+        return [(ALWAYS, options | {"redirect_status": int(code)})] if options else []
 
     # With any other status, the second argument is the body. An error without one is a refusal.
-    has_fixed_body = "$" not in url and bool(url or not is_error_return(directive))
+    has_fixed_body = not variables_in(url) and bool(url or not is_error_return(directive))
     if has_fixed_body and (answer := fixed_answer(code, url, kind)) is not None:
         return [(ALWAYS, {"answer": answer})]
     return [(ALWAYS, refusal_option(int(code)))] if is_error_return(directive) else []
 
 
-def _rewrite_responses(
-    directive: Directive, scheme: str, server_names: Sequence[str]
-) -> Sequence[tuple[Condition, Options]]:
-    """Convert a `rewrite` that redirects; see `responses_of`."""
-    pattern, url, code = (*directive.words, "", "", "")[:3]
-    code = code if code in _REDIRECT_STATUSES else "redirect"
-    if (match := _ANY_PATH.fullmatch(pattern)) is not None:
-        # The regex captures the whole path, so try to redirect without a regex.
-        # If the regex has no named group, the second alternative is just the text `None`.
-        url_with_path = re.sub(rf"/?\$\{{?(?:1|{match['name']})\b\}}?", "$request_uri", url)
-        if responses := _redirect_responses(
-            ALWAYS, _with_query(url_with_path), code, scheme, server_names
-        ):
-            return responses
-    expression = path_expression(pattern)
-    if expression is None:
-        return []
-    return _redirect_responses(
-        expression.condition, _with_query(url), code, scheme, server_names, expression
-    )
+def differences_of(directive: Directive, options: Options, port: int) -> Iterator[str]:
+    """Yield the advice for each way in which the response with `options` is not that of nginx.
 
-
-def _with_query(url: str) -> str:
-    """Return the URL of a `rewrite` with the query, which nginx appends unless it ends in `?`."""
-    return (
-        url.removesuffix("?")
-        if url.endswith("?") or "$request_uri" in url
-        else f"{url}$is_args$args"
-    )
-
-
-def _redirect_responses(
-    where: Condition,
-    url: str,
-    code: str,
-    scheme: str,
-    server_names: Sequence[str],
-    path_regex: PathExpression | None = None,
-) -> Sequence[tuple[Condition, Options]]:
-    """Return the one (condition, options) pair for a redirect; none if a route cannot have it."""
-    target = redirect_target(
-        # `convert_template` writes `$1` as `{1}`.
-        url if path_regex is None else path_regex.convert_template(url),
-        scheme,
-        server_names,
-    )
-    if target is None:
-        return []
-    options: Options = {"redirect": target, "redirect_status": _REDIRECT_STATUSES[code]}
-    return [(where, options if path_regex is None else path_regex.with_regex_if_needed(options))]
-
-
-def redirect_target(url: str, scheme: str, server_names: Sequence[str] = ()) -> str | None:
-    """Return the `redirect` of a route for a URL of nginx; None if a route cannot have it.
-
-    `server_names` are the names of the server; the first one is the value of `$server_name`.
+    `port` is the port of the listener.
     """
-    url = re.sub(r"\$\{(\w+)\}", r"$\1", url).replace("$scheme", scheme)
-    if server_names and _HOST_NAME.fullmatch(server_names[0]) and server_names[0] != "_":
-        url = url.replace("$server_name", server_names[0])
-    url = re.sub(r"\$(?:http_)?host(?::\$server_port)?\b|\$server_name\b", "{host}", url)
+    word = "".join(directive.words[1:2]) or directive.value
+    names = variables_in(word)
+    if "redirect" in options:
+        if directive.name == "rewrite" and _has_query(word) and not word.endswith("?"):
+            yield _REPEATED_QUERY_ADVICE
+        if "http_host" in names and "{host}" in options["redirect"] and port not in (80, 443):
+            yield _LOST_PORT_ADVICE
+    elif "refuse" in options and is_error_return(directive):
+        if int(directive.value) not in (options["refuse"], NGINX_NO_RESPONSE):
+            yield f"clients get {options['refuse']} instead"
+        elif directive.words[1:]:
+            yield "clients get meshlb's own page instead of this text: see `error_pages`"
 
-    match = _ORIGIN_AND_REST.fullmatch(url)
-    assert match is not None
-    origin = match[1] or ""
-    rest = match[2]
-    if "$" in origin:  # As in `https://a.test$request_uri`, where the variable begins the path.
-        origin, _, after_dollar = origin.partition("$")
-        rest = f"${after_dollar}{rest}"
-    if origin and _SAME_PATH.fullmatch(rest):
-        target = origin  # A redirect to a bare origin keeps the path and the query.
-    else:
-        query = "{query}" if _QUERY.search(rest) else ""
-        target = origin + (_QUERY.sub("", rest) or "/") + query
-    is_valid = "$" not in target and is_valid_option("listener.*.routes.*.redirect", target)
-    return target if is_valid else None
+
+def _has_query(url: str) -> bool:
+    return not {"args", "request_uri"}.isdisjoint(variables_in(url))
+
+
+def _rewritten_url(pattern: str, url: str) -> str:
+    """Return the URL to which `rewrite PATTERN URL` redirects, as `return` would write it."""
+    if whole := _WHOLE_PATH.fullmatch(pattern):
+        # With `$uri` in place of the group, the route may need no regex.
+        url = substituted(url, {whole["name"].lower(): "$1"} if whole["name"] else {})
+        if not whole["slash"] or url.count("$1") == url.count("/$1"):
+            url = substituted(url.replace("/$1", "$1"), {"1": "$uri"})
+    if url.endswith("?") or _has_query(url):
+        return url.removesuffix("?")
+    return url + ("&$args" if "?" in url else "?$args")
+
+
+def _redirect(url: str, constants: Mapping[str, str], regex: PathExpression | None) -> Options:
+    """Return the options of a route that redirects to `url`; empty if no route can.
+
+    `regex` is the expression to whose groups `$1` refers.
+    """
+    if any("{" in piece for piece in pieces_of(url) if isinstance(piece, str)):
+        return {}  # A route would take it for a placeholder.
+    # Browsers resolve a bare path against the scheme, host and port that they have asked for.
+    url = re.sub(rf"\A{constants['scheme']}://\$http_host(?=/)", "", substituted(url, constants))
+    url = substituted(url, {"host": "{host}", "http_host": "{host}"})
+    url = re.sub(r"\A(http://[^/]+):80\b|\A(https://[^/]+):443\b", r"\1\2", url)
+    origin, rest = _ORIGIN_AND_REST.split(url)[1:3]
+
+    if pieces_of(rest)[-1:] == (Variable("request_uri"),):
+        rest = substituted(rest, {"request_uri": "$uri?$args"})
+    path, has_query = without_query_variable(rest)
+    if has_query and ("?" in path) != (rest[len(path)] == "&"):
+        return {}  # nginx joins the query with another sign than a route would.
+    if "uri" in variables_in(path):
+        if origin and has_query and path in ("$uri", "/$uri"):
+            return _if_valid({"redirect": origin})  # A bare origin keeps the path and the query.
+        if any(map(str.isdigit, variables_in(path))) or "uri" not in variables_in(path_in(path)):
+            return {}
+        path = substituted(path.replace("/$uri", "$uri"), {"uri": "/$1"})
+        regex = path_expression(_PATH_AFTER_SLASH)
+
+    path = path if path[:1] not in ("", "?") or not origin else f"/{path}"
+    path = regex.convert_template(path) if regex else path
+    options = {"redirect": f"{origin or ''}{path}{'{query}' if has_query else ''}"}
+    return _if_valid(regex.with_regex_if_needed(options) if regex else options)
+
+
+def _if_valid(options: Options) -> Options:
+    target = options["redirect"]
+    is_valid = not variables_in(target) and is_valid_option("listener.*.routes.*.redirect", target)
+    return options if is_valid else {}

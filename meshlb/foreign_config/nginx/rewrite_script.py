@@ -24,7 +24,6 @@ from typing import Final
 from meshlb.core.expressions import path_expression_of
 from meshlb.foreign_config.draft import (
     HOW_TO_REFUSE_ADVICE,
-    NGINX_NO_RESPONSE,
     NOT_FOUND,
     Options,
     refusal_option,
@@ -38,11 +37,12 @@ from meshlb.foreign_config.nginx.conditions import (
     possible_cases,
     unknown_condition,
 )
-from meshlb.foreign_config.nginx.directives import LostAccessRule, as_lost_rule
+from meshlb.foreign_config.nginx.directives import LostAccessRule, as_lost_rule, report_left_over
 from meshlb.foreign_config.nginx.internal_redirects import refuse_if_target_restricted
 from meshlb.foreign_config.nginx.locations import location_regex, paths_matching
 from meshlb.foreign_config.nginx.parser import Directive
 from meshlb.foreign_config.nginx.redirects import (
+    differences_of,
     is_error_return,
     is_redirecting_rewrite,
     may_be_at_target,
@@ -106,7 +106,7 @@ def read_script(server: ServerDraft, scope: Scope, in_block: Condition) -> bool:
         if scope is server.scope or block.name == "location":
             for include in block.find_all("include"):
                 # The mark keeps it from being reported again as unconverted.
-                scope.usage.mark(include)
+                scope.usage.take_all(include)
                 server.fail_closed(in_block, LostAccessRule(include, MISSING_FILE_ADVICE))
 
     if scope.blocks[0].name == "location":
@@ -122,6 +122,9 @@ def read_script(server: ServerDraft, scope: Scope, in_block: Condition) -> bool:
             test = _test_to_use(server, directive, test)
         lines = (directive.block or ()) if directive.name == "if" else [directive]
         for line in lines:
+            if directive.name == "if" and line.name in (*SCRIPT_DIRECTIVES, "add_header"):
+                for lost_rule in report_left_over(*scope.use(line), scope, server.http.notes):
+                    server.fail_closed(in_block, lost_rule)
             is_reachable = still_running and any(test)  # `NEVER` is false.
             if not is_reachable and line.name != "set":
                 continue
@@ -332,15 +335,14 @@ def _read_response(
     `is_access_rule` says whether it may keep clients out. Returns whether it answers all these
     requests.
     """
-    names = [word for directive in scope.peek("server_name") for word in directive.words]
     block = scope.blocks[0]
     where = certain_cases(test.approximate)
     # This is the scope without the `if`, if the directive is in one.
     outer_scope = replace(scope, blocks=scope.blocks[1:] if block.name == "if" else scope.blocks)
     media_type = nginx_files.media_type_of(outer_scope)
-    scheme = server.constant_variables["scheme"]
+    constants = {"server_name": "$host", **server.variables.constants()}
     # Inside an `if`, `$1` is not converted: the `if`'s regex would replace the location's groups.
-    responses = responses_of(line, scheme, names, kind=media_type, path_regex=location_regex(block))
+    responses = responses_of(line, constants, kind=media_type, path_regex=location_regex(block))
     paths = _paths_matching_rewrite(server, line) if line.name == "rewrite" else ALWAYS
     if line.name == "rewrite" and is_access_rule and _may_have_new_path(server):
         responses = []  # Its routes would test the original path instead of the changed one.
@@ -365,17 +367,12 @@ def _read_response(
     limits = () if keeps_clients_out else outer_scope.blocks[0].find_all("limit_except")
     methods = all_of(map(exempt_methods, limits))
     for response_where, options in responses:
-        _complete_redirect(server, line, scope, options)
-        if "answer" in options:
+        if "answer" in options or ("redirect" in options and not server.http.is_snippet):
             set_response_headers(server, options, scope)
-        elif "redirect" in options and may_restrict and not server.http.is_snippet:
+        for advice in differences_of(line, options, server.listener.bind.port) if where else ():
+            server.http.notes.add_for_line(line, advice)
+        if "redirect" in options and may_restrict and not server.http.is_snippet:
             options["redirect_always"] = True  # Otherwise its target would be served.
-        elif (
-            is_error_return(line)
-            and int(line.value) not in (options["refuse"], NGINX_NO_RESPONSE)
-            and where
-        ):
-            server.http.notes.add_for_line(line, f"clients get {options['refuse']} instead")
         for case in all_of([where, response_where, methods]):
             server.add_route((case,), options | _redirect_always_option(server, options), scope)
 
@@ -400,20 +397,6 @@ def _read_response(
         else:
             _note_lost_if(server, block, line)
     return bool(responses) and responses[0][0] == ALWAYS == methods
-
-
-def _complete_redirect(
-    server: ServerDraft, line: Directive, scope: Scope, options: Options
-) -> None:
-    """Add the headers of `scope` to `options` if these redirect, and note a port that is lost."""
-    target = options.get("redirect")
-    if target is None or server.http.is_snippet:
-        return
-    set_response_headers(server, options, scope)
-    repeats_port = re.search(r"\$(?:http_host|server_port)\b", line.text)
-    if repeats_port and "{host}" in target and server.listener.bind.port not in (80, 443):
-        advice = "`{host}` has no port: add the one that clients use to `redirect` of the route"
-        server.http.notes.add_for_line(line, advice)
 
 
 def _redirect_always_option(server: ServerDraft, options: Options) -> Options:

@@ -6,7 +6,8 @@ snippet is a piece of nginx configuration in an annotation of a Kubernetes Ingre
 """
 
 import re
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from typing import Final
 
 from meshlb.foreign_config import defaults
@@ -31,6 +32,8 @@ from meshlb.foreign_config.routing.limits import (
 )
 
 _REALIP_ADDRESS_ADVICE: Final = "has the address of the client, not of the proxy"
+_DEFAULT_BODY_BYTES: Final = 1 << 20
+"""The default of `client_max_body_size`."""
 _UNLIMITED_BODY_BYTES: Final = 1 << 40
 """The largest `max_body`, which stands in for nginx's "no limit". Without a `max_body`, a buffered
 body may be only as large as `node.buffers.body_disk`.
@@ -58,7 +61,7 @@ def set_response_headers(server: ServerDraft, options: Options, scope: Scope) ->
     nginx_files.set_cache_control(options, scope)
     for name in ADD_HEADER_DIRECTIVES:
         for directive in _header_directives(scope, name):
-            if advice := header_fields.apply_nginx_directive(options, directive):
+            if advice := _apply_header_directive(server, options, directive, {}):
                 server.http.notes.add_for_line(directive, advice)
             elif scope.peek("set_real_ip_from") and "$realip_remote_addr" in directive.text:
                 server.http.notes.add_for_line(directive, _REALIP_ADDRESS_ADVICE)
@@ -135,7 +138,12 @@ def _set_buffering(server: ServerDraft, scope: Scope, options: Options) -> None:
 
 def set_limits(server: ServerDraft, options: Options, *location_chain: Scope) -> None:
     """Convert `client_max_body_size` and `limit_req` of the locations in `location_chain`."""
-    sizes = [parse_size(location.use_value("client_max_body_size")) for location in location_chain]
+    texts = [location.use_value("client_max_body_size") for location in location_chain]
+    # A route with only `files` accepts no bodies anyway.
+    default_bytes = _DEFAULT_BODY_BYTES if "pool" in options and not server.http.is_snippet else 0
+    sizes = [
+        parse_size(text) or default_bytes for text in texts if not re.fullmatch("0+[kKmMgG]?", text)
+    ]
     if any(sizes):
         options["max_body"] = min(filter(None, sizes))
 
@@ -153,7 +161,10 @@ def set_limits(server: ServerDraft, options: Options, *location_chain: Scope) ->
         advice = ONE_LIMIT_ADVICE if limit is None else add_limit(options, limit)
         if advice:
             server.http.notes.add_for_line(directive, advice)
-        elif not scope.peek("limit_req_status"):
+            continue
+        if limit and limit["burst"] > 1 and "nodelay" not in directive.words:
+            server.http.defaults["limit_req without nodelay"] = "a burst is forwarded at once"
+        if not scope.peek("limit_req_status"):
             server.http.defaults["limit_req_status 503"] = "clients over a `limit_req` get 429"
 
 
@@ -203,15 +214,36 @@ def _edit_headers(
                 "auth" in access_options and passes_login_cookie(scope, directive)
             ):
                 continue  # The route's `auth` already passes this header on.
-            advice = header_fields.apply_nginx_directive(options, directive, known_variables)
+            advice = _apply_header_directive(server, options, directive, known_variables)
+            if advice == header_fields.FORGEABLE_HEADERS_ADVICE:
+                server.http.add_lost_rule(directive, advice)
             # The advice to trust the proxy in front is needless if the listener already does.
-            if advice and not (trusts_proxy and advice == header_fields.TRUSTED_PROXIES_ADVICE):
-                # `exposes` warns that clients can now send headers which nginx removed.
-                server.http.notes.add_for_line(
-                    directive, advice, exposes=advice == header_fields.FORGEABLE_HEADERS_ADVICE
-                )
+            elif advice and not (trusts_proxy and advice == header_fields.TRUSTED_PROXIES_ADVICE):
+                server.http.notes.add_for_line(directive, advice)
             elif trusts_proxy and "$realip_remote_addr" in directive.text:
                 server.http.notes.add_for_line(directive, _REALIP_ADDRESS_ADVICE)
+
+
+def _apply_header_directive(
+    server: ServerDraft, options: Options, line: Directive, variables: Mapping[str, str]
+) -> str:
+    """Add the edit of a header to `options`; return the advice for a note if that fails."""
+    if line.name != "add_header" or line.words[2:] == ("always",) or server.http.is_snippet:
+        return header_fields.apply_nginx_directive(options, line, variables)
+
+    # Without `always`, nginx leaves the header out of error responses.
+    statuses = header_fields.NGINX_SUCCESS_STATUSES
+    always = replace(line, words=(*line.words[:2], "always"))
+    if "answer" in options or "redirect" in options:
+        status = options.get("redirect_status") or options["answer"].get("status", 200)
+        is_sent = str(status) in statuses
+        return header_fields.apply_nginx_directive(options, always, variables) if is_sent else ""
+    converted: Options = {}
+    advice = header_fields.apply_nginx_directive(converted, always, variables)
+    for name, value in converted.get("headers", {}).get("add_response", {}).items():
+        if not header_fields.edit_on_status(options, statuses, "add_response", name, value):
+            return header_fields.UNSUPPORTED_VALUE_ADVICE
+    return advice
 
 
 def _set_upstream_host(
@@ -236,7 +268,7 @@ def _header_directives(scope: Scope, name: str) -> Sequence[Directive]:
     `add_header` with `add_header_inherit merge`, add up over all enclosing blocks.
     """
     inherit_mode = scope.use_value("add_header_inherit") if name == "add_header" else ""
-    scope.use_all(name)  # This only marks them as used.
     if inherit_mode == "merge" or name.startswith("more_"):
-        return [directive for block in reversed(scope.blocks) for directive in block.find_all(name)]
-    return tuple(scope.blocks[0].find_all(name)) if inherit_mode == "off" else scope.use_all(name)
+        return scope.use(*(each for block in scope.blocks[::-1] for each in block.find_all(name)))
+    inherited = scope.use_all(name)
+    return tuple(scope.blocks[0].find_all(name)) if inherit_mode == "off" else inherited

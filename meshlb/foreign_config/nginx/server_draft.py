@@ -163,12 +163,14 @@ class ServerDraft:
 
     def note_unused(self, scope: Scope) -> None:
         """Note each unconverted directive of `scope`, or record it as a lost access rule."""
-        self.count_steps(sum(1 for _ in scope.unused()))
+        self.count_steps(
+            sum(1 for it in scope.in_force() if not scope.usage.is_read(it, scope.handling_block))
+        )
         # These two kinds of `error_page` are converted elsewhere, but not marked there.
         for error_page in scope.peek("error_page"):
             sends_file = not self.http.is_snippet and nginx_files.error_page_file(error_page, scope)
             if sends_file or leads_to_sign_in(scope, error_page):
-                scope.usage.mark(error_page)
+                scope.usage.take_all(error_page)
 
         features = self.features | (self.listener.options.keys() & {"tls", "tracing"})
         if self.http.is_snippet:  # The Ingress's host may use TLS and client certificates.

@@ -14,7 +14,8 @@ from pathlib import Path
 from typing import Final
 
 from meshlb.foreign_config.nginx.parser import DEPTH_MAX, Directive, parse
-from meshlb.foreign_config.notes import ROUTE_LOST, Notes, UsedLines
+from meshlb.foreign_config.nginx.shapes import shape_of
+from meshlb.foreign_config.notes import ROUTE_LOST, Notes
 from meshlb.foreign_config.source import (
     FILE_BYTES_MAX,
     SourceLine,
@@ -22,6 +23,7 @@ from meshlb.foreign_config.source import (
     copies_of,
     read_text,
 )
+from meshlb.foreign_config.words import UsedWords
 from meshlb.records import dataclass
 
 FILES_MAX: Final = 5_000
@@ -75,21 +77,21 @@ _CASE_INSENSITIVE_VALUES: Final = ("any", "off", "on", "optional")
 class Scope:
     """A block and those around it, for looking up directives as nginx inherits them.
 
-    The methods `use_all`, `use_own`, `use_last` and `use_value` mark the directives that they
-    return as used. The caller then has to convert them, or to tell the user in a note that it
-    cannot. Code that only needs to know about a directive calls `peek`. In the end, `unused` yields
-    what nobody has dealt with.
+    The methods `use_all`, `use_own`, `use_last` and `use_value` take the words that `shapes` lists
+    from the directives that they return. The caller then has to convert these words, or to tell the
+    user in a note that it cannot. Code that only needs to know about a directive calls `peek`. In
+    the end, `directives.report_unused` deals with all that is left of the directives `in_force`.
 
     Attributes:
         blocks: the innermost block first, and the outermost one, such as `http`, last.
-        usage: the record of used directives, which nested scopes share.
+        usage: the record of taken words, which nested scopes share.
         handling_block: the block that handles the requests, usually a `location`; None for the
             settings of a whole server. Use is recorded for each such block separately, because one
             location may convert an inherited directive that another one cannot.
     """
 
     blocks: tuple[Directive, ...]
-    usage: UsedLines = field(default_factory=UsedLines, compare=False)
+    usage: UsedWords = field(default_factory=UsedWords, compare=False)
     handling_block: Directive | None = field(default=None, compare=False)
 
     def within(self, block: Directive) -> Scope:
@@ -105,53 +107,39 @@ class Scope:
 
     def use_all(self, *names: str) -> Sequence[Directive]:
         """Return the directives of these names that are in force, and mark them as used."""
-        found = self.peek(*names)
-        self.usage.mark(*found, at=self.handling_block)
-        return found
+        return self.use(*self.peek(*names))
+
+    def use(self, *directives: Directive) -> Sequence[Directive]:
+        """Mark these directives as used for the handling block, and return them."""
+        for directive in directives:
+            self.usage.take(directive, shape_of(directive.name), at=self.handling_block)
+        return directives
 
     def use_own(self, *names: str) -> Sequence[Directive]:
         """Return the innermost block's own directives of these names, and mark them as used.
 
         The mark is valid for all locations, so this suits directives that are not inherited.
         """
-        found = tuple(self.blocks[0].find_all(*names))
-        self.usage.mark(*found)
-        return found
+        return Scope((), self.usage).use(*self.blocks[0].find_all(*names))
 
     def use_last(self, name: str) -> Directive | None:
         """Return the last directive of this name that is in force, and mark it as used."""
-        found = self.peek(name)[-1:]
-        self.usage.mark(*found, at=self.handling_block)
-        return found[0] if found else None
+        return next(iter(self.use(*self.peek(name)[-1:])), None)
 
     def use_value(self, name: str) -> str:
-        """Return the first argument of the directive in force; empty if there is none.
+        """Return the first argument of the directive in force; empty if there is none."""
+        value = directive.value if (directive := self.use_last(name)) else ""
+        return value.lower() if value.lower() in _CASE_INSENSITIVE_VALUES else value
 
-        The directive is marked as used, unless it has further arguments, which the caller ignores.
-        """
-        for directive in self.peek(name)[-1:]:
-            if not directive.words[1:]:
-                self.usage.mark(directive, at=self.handling_block)
-            return (
-                directive.value.lower()
-                if directive.value.lower() in _CASE_INSENSITIVE_VALUES
-                else directive.value
-            )
-        return ""
-
-    def unused(self) -> Iterator[Directive]:
-        """Yield the directives in force that are not marked as used for the handling block."""
+    def in_force(self) -> Iterator[Directive]:
+        """Yield the directives of these blocks that no inner one overrides."""
         overridden: set[str] = set()
         for block in self.blocks:
             # A directive in an inner block overrides those of the same name further out.
             names = (
                 block.child_names - overridden - {"geo", "location", "map", "server", "upstream"}
             )
-            yield from (
-                directive
-                for directive in block.find_all(*names)
-                if not self.usage.is_marked(directive, self.handling_block)
-            )
+            yield from block.find_all(*names)
             overridden |= names | (_INHERITED_TOGETHER if names & _INHERITED_TOGETHER else set())
 
 

@@ -350,8 +350,8 @@ def test_a_map_of_nginx_from_hosts_to_upstreams_becomes_routes() -> None:
         (route.get("host", ""), route.get("path", "")): route["pool"]
         for route in listener["routes"]
     }
-    assert listener["pool"] == "main"
     assert found == {
+        ("", ""): "main",
         ("", "/api*"): "b",
         ("a.example", ""): "a",
         ("**.a.example", ""): "a",
@@ -381,8 +381,8 @@ def test_a_redirect_to_the_canonical_host_excludes_that_host() -> None:
     text = "server { server_name shop.example; %s location / { proxy_pass http://10.0.0.1; } }"
     text = text.replace("{ proxy", "{ proxy_set_header Host $host; proxy")
     (listener,) = document(text % redirect)["listener"]
-    assert listener["pool"] == "10-0-0-1-80"
-    (route,) = listener["routes"]
+    route, others = listener["routes"]
+    assert others["pool"] == "10-0-0-1-80"
     assert route.pop("unless") == [{"host": "shop.example"}]
     assert route == {"redirect": "https://shop.example", "redirect_status": 301}
 
@@ -439,14 +439,14 @@ def test_servers_of_grpc_are_reached_by_http2() -> None:
     assert listener["http2"]
     assert listener["timeouts"]["idle"] == "10m"
     pools = document(GRPC)["pool"]
-    chat, shop = (each for each in listener["routes"])
+    chat, shop, web = listener["routes"]
     assert (chat["path"], shop["path"]) == ("/chat.Chat*", "/shop.Shop*")
     assert chat["headers"] == {"set_request": {"X-Via": "edge"}}
     assert "headers" not in shop
     kinds = {name: (pool.get("protocol"), "tls" in pool) for name, pool in pools.items()}
     assert kinds[chat["pool"]] == ("h2", False)
     assert kinds[shop["pool"]] == ("h2", True)
-    assert kinds[listener["pool"]] == (None, False)
+    assert kinds[web["pool"]] == (None, False)
     assert pools[chat["pool"]]["response_timeout"] == "10m"
 
 

@@ -83,7 +83,7 @@ def test_satisfy_any_lets_allowed_addresses_skip_the_login(
         assert "users_file" in first
         assert len(found.notes) == 1
     else:
-        assert {"path": "/admin/*", "pool": "10-0-0-2-80", **clients} == first
+        assert {"path": "/admin/*", "pool": "10-0-0-2-80", "max_body": "1MiB", **clients} == first
         assert [each.keys() & {"from", "not_from", "users_file"} for each in others] == [
             {"users_file"}
         ]

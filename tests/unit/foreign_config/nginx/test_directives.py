@@ -38,6 +38,12 @@ SILENT = """
 """
 """One of each family: carried over, of no concern to users, or more about another one."""
 
+ARGUMENTS = {
+    "rewrite": "( /",
+    "satisfy": "all",
+    "proxy_connect_timeout": "5s",
+    "proxy_timeout": "1m",
+}
 BLOCKS = ("geo", "if", "limit_except", "map", "num_map", "split_clients", "types")
 SERVER = "server { listen 80; location / { %s proxy_pass http://10.0.0.1; } }"
 TELLS_HOST = SERVER.replace("%s", "%s proxy_set_header Host $host;")
@@ -47,7 +53,7 @@ TELLS_HOST = SERVER.replace("%s", "%s proxy_set_header Host $host;")
 def test_each_directive_is_closed_noted_or_silent_as_listed(kind: str) -> None:
     names = {"closed": CLOSED_NOW, "noted": NOTED, "silent": SILENT}[kind].split()
     for name in names:
-        line = f"{name} on {{ }}" if name in BLOCKS else f"{name} on;"
+        line = f"{name} on {{ }}" if name in BLOCKS else f"{name} {ARGUMENTS.get(name, 'on')};"
         notes = list(imported(SERVER % line).notes.lines())
         found = "silent" if not notes else "closed" if " CLOSED NOW: " in notes[0] else "noted"
         assert (name, found) == (name, kind), notes
@@ -128,8 +134,8 @@ def test_a_rewrite_to_a_redirect_keeps_its_groups_and_a_named_one_is_noted() -> 
 @pytest.mark.parametrize(
     ("line", "written"),
     [
-        ("add_header Vary Origin;", 'add_response = { Vary = "Origin" }'),
-        ("add_header Vary A; add_header Vary B;", 'add_response = { Vary = "A, B" }'),
+        ("add_header Vary Origin always;", 'add_response = { Vary = "Origin" }'),
+        ("add_header Vary A always; add_header Vary B always;", 'add_response = { Vary = "A, B" }'),
         (
             "add_header Cache-Control max-age=60;",
             'add_on_status = { "200 201 204 206 301 302 303 304 307 308" = '
@@ -164,7 +170,7 @@ def test_cookies_are_for_the_prefix_where_nginx_put_them_there(line, written, no
     line += " proxy_set_header Host $host;"
     wiki = f"location /wiki/ {{ proxy_pass http://wiki:80/; {line} }} location"
     found = imported(SERVER.replace("location", wiki) % "")
-    assert written in found.text
+    assert written in found.text.replace(', max_body = "1MiB"', "")
     assert len(found.notes) == notes
 
 
@@ -186,7 +192,7 @@ def test_backends_are_verified_where_they_were() -> None:
     found = imported((SERVER % verified).replace("http:", "https:"))
     assert 'tls = { server_name = "app.example" }' in found.text
     (note,) = found.notes.lines()
-    assert "OPEN NOW: proxy_ssl_crl" in note
+    assert "CLOSED NOW: proxy_ssl_crl" in note
     assert "verify = false" in imported((SERVER % "").replace("http:", "https:")).text
 
 
@@ -218,7 +224,11 @@ def test_each_stream_directive_is_closed_noted_or_silent_as_listed(kind: str) ->
         kind
     ].split()
     for name in names:
-        line = f"{name} on {{ }}" if name in (*BLOCKS, "match") else f"{name} on;"
+        line = (
+            f"{name} on {{ }}"
+            if name in (*BLOCKS, "match")
+            else f"{name} {ARGUMENTS.get(name, 'on')};"
+        )
         server = f"server {{ listen 5432; {line} proxy_pass 10.0.0.1:5432; }}"
         notes = list(imported(f"stream {{ {server} }}").notes.lines())
         found = "silent" if not notes else "closed" if " CLOSED NOW: " in notes[0] else "noted"

@@ -80,8 +80,8 @@ location /s/ { alias ROOT/static/; }
 location = /a.txt { alias ROOT/a.txt; }
     path = "/a.txt", files = "ROOT", exact = true
 location /s/ { try_files $uri $uri/ @app; } location @app { proxy_pass http://127.0.0.1:3000; }
-    path = "/s/", files = "ROOT", pool = "127-0-0-1-3000"
-location /static/ { add_header X-A b; }
+    path = "/s/", files = "ROOT", pool = "127-0-0-1-3000", max_body = "1MiB"
+location /static/ { add_header X-A b always; }
     path = "/static/", files = "ROOT", headers = { add_response = { X-A = "b" } }
 """
 

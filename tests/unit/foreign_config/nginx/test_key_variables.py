@@ -58,3 +58,38 @@ def test_a_computed_key_is_read_where_it_comes_from(text: str, key: str) -> None
 @pytest.mark.parametrize("text", LOST, ids=range(len(LOST)))
 def test_a_key_that_no_rule_can_find_is_noted(text: str) -> None:
     assert "NOT STICKY" in pool_and_notes(text)[1], text
+
+
+KEYED = "upstream a { hash $key; server 10.0.0.1; } %s"
+KEYED += " server { location / { %s proxy_pass http://a; } }"
+OR_NEW = 'map $cookie_lb $key { default $cookie_lb; "" %s; }'
+
+
+@pytest.mark.parametrize(
+    ("maps", "line"),
+    [
+        (OR_NEW % "$request_id", 'add_header Set-Cookie "lb=$key; Path=/";'),
+        (OR_NEW % "$remote_addr", 'add_header set-cookie "LB=$key" always;'),
+        (OR_NEW % "$msec$pid", 'more_set_headers "Set-Cookie: lb=$key";'),
+        (OR_NEW % "$request_id", 'set $new "lb=$key"; add_header Set-Cookie $new;'),
+        (OR_NEW % "$uid_set", "userid on; userid_name lb;"),
+    ],
+)
+def test_a_cookie_that_nginx_makes_becomes_meshlbs_own(maps: str, line: str) -> None:
+    pool, _ = pool_and_notes(KEYED % (maps, line))
+    assert [rule["by"] for rule in pool["sticky"]] == ["cookie"]
+
+
+@pytest.mark.parametrize(
+    ("pattern", "is_sticky"),
+    [
+        *((start + "room=([^&]+)", True) for start in ("", "[?&]", r"\b", "^/.*", r"(?:\?|&)")),
+        *((start + "oom=([^&]+)", False) for start in ("[Rr]", "ro?", "(?:r|b)", "r.", "a|r")),
+        *(("room=(.*)" + ending, False) for ending in ("-x", "|a", "?")),
+        ("*room=([^&]+)", False),
+    ],
+)
+def test_a_parameter_is_a_key_only_if_the_pattern_has_its_whole_name(pattern, is_sticky) -> None:
+    pool, notes = pool_and_notes(KEYED % (f'map $request_uri $key {{ "~{pattern}" $1; }}', ""))
+    assert ("NOT STICKY" not in notes) == is_sticky
+    assert not is_sticky or pool["sticky"][0]["name"] == "room"

@@ -61,7 +61,7 @@ def test_a_location_of_nginx_keeps_its_limits(
 ) -> None:
     converted = imported(NGINX % (server, location))
     assert not converted.notes
-    assert route_in(converted) == limits
+    assert route_in(converted) == {"max_body": "1MiB", **limits}
 
 
 def test_a_limit_that_several_routes_have_is_named() -> None:
@@ -79,7 +79,7 @@ def test_two_nginx_limits_become_the_slower_rate_with_the_smaller_burst() -> Non
     )
     (note,) = converted.notes.lines()
     assert "OPEN NOW" not in note
-    assert route_in(converted) == {"limit": {"requests": 60, "per": "1m", "burst": 21}}
+    assert route_in(converted)["limit"] == {"requests": 60, "per": "1m", "burst": 21}
 
 
 @pytest.mark.parametrize(
