@@ -4,16 +4,19 @@ A short list has all its items in the value of its key. The value of a long list
 at both ends, where queues push and pop. The items between them are in parts: separate values that
 are never changed. So adding an item writes little, and popping one only occasionally reads a part.
 
+A change between the ends first takes the parts up to the nearer end back into the value. So its
+cost, like that of a search, grows with the distance from an end, and not with the list's length.
+
 When an end has grown, `plan_parts` builds new parts, the caller stores them, and `adopt_parts`
 removes their items from the value.
 """
 
 from bisect import bisect_left, bisect_right
-from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
-from itertools import accumulate, takewhile
+from collections.abc import Callable, Collection, Generator, Iterable, Iterator, Mapping, Sequence
+from itertools import accumulate, pairwise, takewhile
 from typing import Final, NamedTuple, Self
 
-from meshlb.redis.keys.elements import FindPart, PartContent, contents_of
+from meshlb.redis.keys.elements import FindPart, MissingError, PartContent, contents_of
 
 END_BYTES_MAX: Final = 2 * 1024
 """The size of the items that stay in the key's value, at each end, when others move to parts."""
@@ -136,6 +139,35 @@ class ListItems:
             *self.right[max(0, start - starts[-1]) : max(0, stop - starts[-1])],
         ]
 
+    def indexes_of(self, wanted: bytes, *, from_left: bool, examined_max: int = 0) -> Iterator[int]:
+        """Yield the indexes of the items that equal `wanted`; read each part only when it is due.
+
+        The search begins at one end, and stops after `examined_max` items unless that is 0.
+        """
+        length = len(self)
+        examined_count = 0
+        runs = self._runs(from_left=from_left)
+        while examined_count < min(length, examined_max or length):
+            run = next(runs)
+            if wanted in run:
+                for distance, item in enumerate(run, examined_count):
+                    if item == wanted and distance < (examined_max or length):
+                        yield distance if from_left else length - 1 - distance
+            examined_count += len(run)
+
+    def _runs(self, *, from_left: bool) -> Iterator[list[bytes]]:
+        """Yield all items from one end to the other, one part at a time."""
+        step = 1 if from_left else -1
+        near_end, far_end = (self.left, self.right)[::step]
+        names = self.parts.names[::step]
+        yield near_end[::step]
+        for index, name in enumerate(names):
+            content = self._find_part(name)
+            if content is None:
+                raise MissingError([name], names[index:])  # Prefetch in the search's direction.
+            yield [*content.values()][::step]
+        yield far_end[::step]
+
     # Changing ----------------------------------------------------------------------------
 
     def add(self, new_items: Sequence[bytes], *, is_left: bool) -> None:
@@ -186,16 +218,52 @@ class ListItems:
         self.parts = ItemParts((), ())
 
     def __setitem__(self, index: int, item: bytes) -> None:
-        index_in_right = index - len(self) + len(self.right)
+        self._move_to_ends([index])
+        end, index_in_end = self._place_of(index)
+        end[index_in_end] = item
+
+    def insert_next_to(self, index: int, item: bytes, *, is_after: bool) -> None:
+        """Insert `item` before or after the item at `index`."""
+        self._move_to_ends([index])
+        end, index_in_end = self._place_of(index)
+        end.insert(index_in_end + (1 if is_after else 0), item)
+
+    def remove_at(self, indexes: Collection[int]) -> None:
+        """Remove the items at these indexes."""
+        self._move_to_ends(indexes)
+        removed = {*indexes}
+        right_start = len(self) - len(self.right)
+        self.left = [it for index, it in enumerate(self.left) if index not in removed]
+        self.right = [
+            it for index, it in enumerate(self.right, right_start) if index not in removed
+        ]
+
+    def _place_of(self, index: int) -> tuple[list[bytes], int]:
+        """Return the end that has the item at `index`, and the item's index within that end."""
         if index < len(self.left):
-            self.left[index] = item
-        elif index_in_right >= 0:
-            self.right[index_in_right] = item
-        else:
-            # The item is in a part, and parts never change, so all items return to the key's value.
-            items = [*self]
-            items[index] = item
-            self.replace(items)
+            return self.left, index
+        return self.right, index - len(self) + len(self.right)
+
+    def _move_to_ends(self, indexes: Iterable[int]) -> None:
+        """Move the items at `indexes` into `left` or `right`, because parts never change.
+
+        The longest run of parts without any of these items is kept, and is not read.
+        """
+        starts = self._part_starts()
+        in_parts = (index for index in indexes if starts[0] <= index < starts[-1])
+        touched = sorted({bisect_right(starts, index) - 1 for index in in_parts})
+        if not touched:
+            return
+        names, counts = self.parts
+        before_run, stop_part = max(
+            pairwise([-1, *touched, len(names)]), key=lambda bounds: bounds[1] - bounds[0]
+        )
+        first_part = before_run + 1
+        left = self.between(0, starts[first_part])
+        right = self.between(starts[stop_part], len(self))
+        self.left = left
+        self.right = right
+        self.parts = ItemParts(names[first_part:stop_part], counts[first_part:stop_part])
 
     # Parts -------------------------------------------------------------------------------
 
@@ -208,8 +276,8 @@ class ListItems:
         moved_left = self.left[_count_within(END_BYTES_MAX, self.left) :]
         kept_right_count = _count_within(END_BYTES_MAX, reversed(self.right))
         moved_right = self.right[: len(self.right) - kept_right_count]
-        left_parts = yield from _split_into_parts(moved_left, new_name)
-        right_parts = yield from _split_into_parts(moved_right, new_name)
+        left_parts = yield from _split_into_parts(moved_left, new_name, is_left=True)
+        right_parts = yield from _split_into_parts(moved_right, new_name, is_left=False)
         all_parts = ItemParts(
             [*left_parts, *self.parts.names, *right_parts],
             [*map(len, left_parts.values()), *self.parts.counts, *map(len, right_parts.values())],
@@ -241,17 +309,23 @@ def _count_within(size_bytes_max: int, items: Iterable[bytes]) -> int:
 
 
 def _split_into_parts(
-    items: Sequence[bytes], new_name: Callable[[], bytes]
+    items: Sequence[bytes], new_name: Callable[[], bytes], *, is_left: bool
 ) -> Generator[None, None, dict[bytes, PartContent]]:
-    """Return `items` split into parts, by their new names; yield after each part."""
-    parts: dict[bytes, PartContent] = {}
+    """Return the `items` of one end split into parts, by their new names; yield after each part.
+
+    Only the outermost part may be small. The next change between the ends takes that one back, so
+    that repeated insertions leave no trail of small parts.
+    """
+    step = -1 if is_left else 1
+    outwards = items[::step]
+    parts: list[tuple[bytes, PartContent]] = []
     part_bytes = PART_BYTES_MAX * (2 if sum(map(len, items)) > BULK_BYTES else 1)
     start = 0
     while start < len(items):
         # No part can hold more items than this, even if they are empty.
-        candidates = items[start : start + part_bytes // ITEM_OVERHEAD_BYTES]
+        candidates = outwards[start : start + part_bytes // ITEM_OVERHEAD_BYTES]
         count = max(1, _count_within(part_bytes, candidates))
-        parts[new_name()] = dict(enumerate(items[start : start + count]))
+        parts.append((new_name(), dict(enumerate(candidates[:count][::step]))))
         start += count
         yield
-    return parts
+    return dict(parts[::step])

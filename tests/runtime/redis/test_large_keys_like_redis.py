@@ -47,6 +47,12 @@ READING_ALL = {
 }
 
 
+class RoomyValues(ValuesWithClock):
+    """A store in which no stream reaches its share, a limit that Redis does not have."""
+
+    room_bytes = 256 * 1024 * 1024
+
+
 class Comparison:
     """Sends the same commands to a node and to Redis, and fails at the first difference.
 
@@ -160,7 +166,7 @@ def _shown(commands: list[Drawn]) -> str:
 
 
 async def test_no_command_makes_a_large_key_differ_from_that_of_redis(redis: Address) -> None:
-    values = ValuesWithClock()
+    values = RoomyValues()
     async with (
         serving(values=values) as one,
         serving(values=values) as other,

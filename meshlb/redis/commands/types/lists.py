@@ -11,6 +11,7 @@ anything, the reply). The strings after it are keyspace events. `preload=ON_DEMA
 command does not need the whole list.
 """
 
+from itertools import islice
 from typing import Final, NamedTuple
 
 from meshlb.redis.clients.client import ClientState
@@ -40,6 +41,7 @@ from meshlb.redis.keys.document import Document
 from meshlb.redis.keys.keyspace import Keyspace
 from meshlb.redis.keys.list_items import ListItems
 from meshlb.redis.protocol.numbers import NOT_POSITIVE, integer
+from meshlb.redis.protocol.options import options_in
 from meshlb.redis.protocol.replies import NULL_ARRAY, OK, Reply
 from meshlb.redis.protocol.resp import Request
 from meshlb.redis.transactions.atomic import run_transaction
@@ -260,31 +262,27 @@ def _find_positions(arguments: Request) -> CommandPlan:
     rank = 1
     count = None
     max_length = 0
-    while options:
-        match [options[0].upper(), *options[1:]]:
-            case [b"RANK", number, *options]:
+    for option in options_in(options, {b"RANK": 1, b"COUNT": 1, b"MAXLEN": 1}):
+        match option:
+            case [b"RANK", number]:
                 rank = integer(number)
                 if not rank:
                     raise CommandError(
                         "ERR RANK can't be zero: use 1 to start from the first match, 2 from the"
                         " second ... or use negative to start from the end of the list"
                     )
-            case [b"COUNT", number, *options]:
+            case [b"COUNT", number]:
                 count = integer(number, "ERR COUNT can't be negative", least=0)
-            case [b"MAXLEN", number, *options]:
+            case [b"MAXLEN", number]:
                 max_length = integer(number, "ERR MAXLEN can't be negative", least=0)
             case _:
                 raise CommandError(SYNTAX_ERROR)
 
-    def answer(stored_list: ListItems) -> Reply:
-        items = [*stored_list]
-        indexes = range(len(items)) if rank > 0 else range(len(items) - 1, -1, -1)
+    def answer(items: ListItems) -> Reply:
         # For both MAXLEN and COUNT, 0 means no limit.
-        matches = [index for index in indexes[: max_length or None] if items[index] == wanted]
-        found = matches[abs(rank) - 1 :]  # RANK says which match is the first to be returned.
-        if count is None:
-            return found[0] if found else None
-        return found[: count or None]
+        matches = items.indexes_of(wanted, from_left=rank > 0, examined_max=max_length)
+        ranked = islice(matches, abs(rank) - 1, None)  # RANK says which match is returned first.
+        return next(ranked, None) if count is None else [*islice(ranked, count or None)]
 
     return read_plan(key, _EMPTY, answer)
 
@@ -326,14 +324,13 @@ def _remove(arguments: Request) -> CommandPlan:
     key, count_text, unwanted = arguments
     count = integer(count_text)
 
-    def change(stored_list: ListItems) -> tuple[bool, Reply]:
-        items = [*stored_list]
-        indexes = [index for index, item in enumerate(items) if item == unwanted]
+    def change(items: ListItems) -> tuple[bool, Reply]:
         # A negative count removes the last matches, a positive one the first, and 0 all.
-        removed = {*(indexes[count:] if count < 0 else indexes[: count or None])}
-        if removed:
-            stored_list.replace(item for index, item in enumerate(items) if index not in removed)
-        return bool(removed), len(removed)
+        matches = items.indexes_of(unwanted, from_left=count >= 0)
+        indexes = [*islice(matches, min(abs(count), len(items)) or None)]
+        if indexes:
+            items.remove_at(indexes)
+        return bool(indexes), len(indexes)
 
     return write_plan(key, ListItems, change, "lrem")
 
@@ -345,13 +342,12 @@ def _insert(arguments: Request) -> CommandPlan:
         raise CommandError(SYNTAX_ERROR)
     is_after = where.upper() == b"AFTER"
 
-    def change(stored_list: ListItems) -> tuple[bool, Reply]:
-        items = [*stored_list]
-        if pivot not in items:
+    def change(items: ListItems) -> tuple[bool, Reply]:
+        index = next(items.indexes_of(pivot, from_left=True), None)
+        if index is None:
             # Redis replies -1 if the pivot is missing, and 0 if the key is.
             return False, -1 if items else 0
-        items.insert(items.index(pivot) + (1 if is_after else 0), new_item)
-        stored_list.replace(items)
+        items.insert_next_to(index, new_item, is_after=is_after)
         return True, len(items)
 
     return write_plan(key, ListItems, change, "linsert")

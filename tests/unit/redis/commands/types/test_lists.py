@@ -3,6 +3,8 @@
 import pytest
 import trio
 
+from meshlb.core.consensus.value import Value
+from meshlb.redis.keys.document import decode
 from tests.fakes.redis_client import RedisClient
 from tests.fakes.values import ValuesInMemory
 
@@ -65,3 +67,48 @@ async def test_an_item_in_the_middle_of_a_long_list_is_replaced() -> None:
     assert await client.ask("LSET", "l", 100, "new") == b"+OK\r\n"
     assert await client.texts("LRANGE", "l", 100, 100) == ["new"]
     assert await client.ask("LLEN", "l") == b":200\r\n"
+
+
+JOBS = [f"job-{number:0200}" for number in range(3_000)]
+
+
+async def long_queue() -> ValuesInMemory:
+    values = ValuesInMemory()
+    await RedisClient(values).ask("RPUSH", "l", *JOBS)
+    return values
+
+
+@pytest.mark.parametrize(
+    ("words", "reply"),
+    [
+        (["LREM", "l", 1, JOBS[0]], b":1\r\n"),
+        (["LREM", "l", 1, JOBS[100]], b":1\r\n"),
+        (["LREM", "l", -1, JOBS[-100]], b":1\r\n"),
+        (["LPOS", "l", JOBS[100]], b":100\r\n"),
+        (["LPOS", "l", JOBS[-100], "RANK", -1], b":2900\r\n"),
+        (["LPOS", "l", "none", "MAXLEN", 100], b"$-1\r\n"),
+        (["LINSERT", "l", "AFTER", JOBS[100], "new"], b":3001\r\n"),
+        (["LSET", "l", -100, "new"], b"+OK\r\n"),
+    ],
+)
+async def test_a_command_near_an_end_neither_reads_nor_rewrites_the_middle_of_a_list(
+    words: list[str | int], reply: bytes
+) -> None:
+    values = await long_queue()
+    (middle,) = [key for key, value in values.stored.items() if JOBS[1_500].encode() in value.data]
+    damaged = values.stored[middle] = Value(b"whoever reads this part gets an error")
+    assert await RedisClient(values).ask(*words) == reply
+    assert b"damaged" in await RedisClient(values).ask("LRANGE", "l", 0, -1)
+    assert values.stored[middle] is damaged
+
+
+@pytest.mark.parametrize("pivot", [JOBS[200], JOBS[-200]], ids=["left", "right"])
+async def test_repeated_insertions_leave_no_trail_of_small_parts(pivot: str) -> None:
+    values = await long_queue()
+    client = RedisClient(values)
+    part_count = len(decode(values.stored[b"\0l"]).content.parts.names)
+    for _ in range(40):
+        await client.ask("LINSERT", "l", "BEFORE", pivot, "new")
+    assert len(decode(values.stored[b"\0l"]).content.parts.names) < part_count + 10
+    index = JOBS.index(pivot)
+    assert await client.texts("LRANGE", "l", 0, -1) == [*JOBS[:index], *["new"] * 40, *JOBS[index:]]
