@@ -283,6 +283,8 @@ class RedisLimit(enum.StrEnum):
     REQUEST = "request"
     ARGUMENTS = "arguments"
     INLINE_REQUEST = "inline_request"
+    REPLY = "reply"
+    REPLY_BUDGET = "reply_budget"
     TRANSACTION = "transaction"
     WATCHED_KEYS = "watched_keys"
     CONFLICTS = "conflicts"

@@ -23,6 +23,12 @@ def nobody() -> Hub:
     return hub
 
 
+async def encoded_reply(client: ClientState, request: list[bytes]) -> bytes:
+    """Execute `request`, and return all bytes of its reply."""
+    reply = await execute_and_encode(client, look_up_call(client, request))
+    return reply if isinstance(reply, bytes) else b"".join(reply.pieces)
+
+
 class RedisClient:
     """Asks as clients do, and gets the bytes of the reply."""
 
@@ -43,7 +49,8 @@ class RedisClient:
     async def ask(self, *words: str | bytes | int) -> bytes:
         request = [word if isinstance(word, bytes) else str(word).encode() for word in words]
         with trio.move_on_after(PATIENCE_S):
-            reply = await execute_and_encode(self.client, look_up_call(self.client, request))
+            reply = await encoded_reply(self.client, request)
+            self.keyspace.account.release()
             while not self._turns.is_idle:  # Subscribers get their messages before a test looks.
                 await trio.lowlevel.checkpoint()
             return reply

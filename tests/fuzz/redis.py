@@ -13,12 +13,12 @@ from trio.testing import MockClock
 
 from meshlb.redis.clients.client import ClientState
 from meshlb.redis.clients.connection import REQUEST_LIMITS
-from meshlb.redis.commands.dispatch import execute_and_encode, look_up_call
 from meshlb.redis.keys.keyspace import Keyspace
 from meshlb.redis.protocol.resp import Request, RequestError, RequestReader
 from meshlb.redis.pubsub.hub import Hub
 from meshlb.redis.transactions.multi_key_commit import Commits
 from tests.fakes.peer_links import NoLinks
+from tests.fakes.redis_client import encoded_reply
 from tests.fakes.values import ValuesInMemory
 from tests.runtime.redis.key_transcripts import KEY_TRANSCRIPTS, TRANSACTIONS
 from tests.runtime.redis.kit import request
@@ -68,7 +68,7 @@ def read(reply: bytes, at: int = 0) -> int:
 
 async def reply_to(client: ClientState, request: Request) -> bytes:
     """What a connection answers."""
-    return await execute_and_encode(client, look_up_call(client, request))
+    return await encoded_reply(client, request)
 
 
 def check(given: bytes, reply_to: Answer = reply_to) -> None:

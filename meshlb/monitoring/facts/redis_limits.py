@@ -23,6 +23,7 @@ from meshlb.redis.keys.keyspace import USER_KEY_BYTES_MAX
 from meshlb.redis.protocol.resp import INLINE_BYTES_MAX
 from meshlb.redis.pubsub.payloads import MESSAGE_BYTES_MAX
 from meshlb.redis.pubsub.subscriptions import NAME_BYTES_MAX, SUBSCRIPTIONS_BYTES_MAX
+from meshlb.redis.reply_budget import LARGE_SHARE_BYTES, ORDINARY_SHARE_BYTES, REPLY_BYTES_MAX
 from meshlb.redis.scripts import limits as scripts
 from meshlb.redis.scripts.library import SCRIPT_BYTES_MAX
 from meshlb.redis.transactions import atomic, transaction
@@ -75,6 +76,16 @@ _ROWS: Final = {
         "bytes in an inline Redis request",
         INLINE_BYTES_MAX,
         _DISCONNECTED,
+    ),
+    RedisLimit.REPLY: (
+        "bytes in a Redis reply",
+        REPLY_BYTES_MAX,
+        "such commands and transactions are refused; a single key can still be read whole",
+    ),
+    RedisLimit.REPLY_BUDGET: (
+        "bytes of replies and messages for all Redis clients",
+        ORDINARY_SHARE_BYTES + LARGE_SHARE_BYTES,
+        "clients that do not read are disconnected, and large replies wait or are refused",
     ),
     RedisLimit.TRANSACTION: (
         "bytes in a Redis transaction",

@@ -61,7 +61,7 @@ class PortStream:
             except OSError as error:
                 raise trio.BrokenResourceError from error
 
-    async def send_all(self, chunk: bytes) -> None:
+    async def send_all(self, chunk: bytes | bytearray) -> None:
         """Return once the kernel has taken all of `chunk`."""
         unsent = memoryview(chunk)
         while unsent:

@@ -49,6 +49,7 @@ class ClientState:
         name: the name that the client has given itself.
         dialect: the version of the protocol that the client has chosen, RESP2 or RESP3.
         transaction: the commands queued since MULTI, and the keys that the client watches.
+        is_checking_watched: whether a task keeps checking the missing keys among the watched ones.
         may_block: whether a command may block; False within a transaction.
         is_authenticated: the client has given the password, or needs none.
         login_digest: the digest of that password; before a login, of the expected password.
@@ -102,6 +103,7 @@ class ClientState:
         self.is_leaving = False
         self.is_draining = False
         self.has_blocked = False
+        self.is_checking_watched = False
         self.may_block = True
         self.blocked_s = 0.0
         self._set_defaults()

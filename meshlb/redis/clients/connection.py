@@ -9,7 +9,7 @@ their arrival: a client that subscribes gets what another client publishes right
 other requests are handed to the connection's task.
 
 A subscriber that does not read is disconnected, as in Redis. A client that does not read its
-replies gets no further ones. Neither delays other clients.
+replies gets no further ones. Neither delays other clients; see also `reply_budget`.
 
 `on_event` reads bytes, `_parse_request` gives each request one of three executable forms, and
 `_start_all_requests` starts it:
@@ -58,7 +58,7 @@ from meshlb.redis.clients.connection_drain import ConnectionDrain
 from meshlb.redis.clients.liveness import ClientLiveness, StallDetector, TlsClientLiveness
 from meshlb.redis.clients.locks import LOCK_REQUEST_LENGTHS
 from meshlb.redis.clients.login_deadline import LoginDeadline
-from meshlb.redis.clients.outbox import UNSENT_BYTES_MAX, Outbox
+from meshlb.redis.clients.outbox import Outbox
 from meshlb.redis.clients.pipeline import PendingReply, Pipeline, Work
 from meshlb.redis.clients.tally import ConnectionTally
 from meshlb.redis.clients.tls import RedisTlsStream
@@ -77,7 +77,13 @@ from meshlb.redis.keys.changes import (
 )
 from meshlb.redis.keys.keyspace import Keyspace, error_reply, plan_reply
 from meshlb.redis.protocol import resp
-from meshlb.redis.protocol.replies import ErrorReply, Reply, encode_if_short, encode_reply
+from meshlb.redis.protocol.replies import (
+    ErrorReply,
+    LongReply,
+    Reply,
+    encode_if_short,
+    encode_reply,
+)
 from meshlb.redis.protocol.resp import (
     ReplyDialect,
     Request,
@@ -87,6 +93,7 @@ from meshlb.redis.protocol.resp import (
 )
 from meshlb.redis.pubsub.hub import Hub
 from meshlb.redis.pubsub.payloads import MESSAGE_BYTES_MAX
+from meshlb.redis.reply_budget import SMALL_REPLY_BYTES, ReplyAccount, ReplyBudget
 from meshlb.redis.time_slices import TIME_SLICE_S_MAX
 from meshlb.redis.transactions.atomic import execute_pipelined, may_succeed_separately
 from meshlb.redis.upgrade.client_handover import (
@@ -176,6 +183,7 @@ class Connection:
         *,
         reactor: Reactor,
         counters: RedisCounters,
+        reply_budget: ReplyBudget,
         stall_detector: StallDetector,
         unauthenticated: Strangers,
         address: str,
@@ -193,10 +201,12 @@ class Connection:
         self._stream = stream
         self._reactor = reactor
         self._counters = counters
+        self._reply_budget = reply_budget
+        self._account = ReplyAccount(reply_budget)
         self._init_socket(stall_detector)
         self.client = ClientState(
             hub,
-            keyspace,
+            keyspace and keyspace.charging(self._account),
             number=number,
             password=password,
             send=self.send,
@@ -220,14 +230,19 @@ class Connection:
             is_answering=lambda: self._is_task_active,
         )
         self._blocked = BlockedClient(self._sock, self.tls, self._reader, self.tally, counters)
+        self._init_output()
+
+    def _init_output(self) -> None:
+        """Set up what writes the replies, and what waits for them before a graceful disconnect."""
         self._outbox = Outbox(
             self,
-            stream,
+            self._stream,
             self._descriptor,
-            reactor=reactor,
+            reactor=self._reactor,
             scope=self._scope,
             liveness=self._liveness,
             tally=self.tally,
+            budget=self._reply_budget,
         )
         self.drain = ConnectionDrain(
             self,
@@ -313,6 +328,12 @@ class Connection:
             self.tally.note_end(EndedBy.NODE, Cause.CLIENT_TIMEOUT)
             self._scope.cancel()
 
+    def cut_for_budget(self) -> None:
+        """End the connection, because other clients need the memory that its backlog takes."""
+        self._counters.beyond_limits[RedisLimit.REPLY_BUDGET] += 1
+        self.tally.note_end(EndedBy.NODE, Cause.CLIENT_TIMEOUT)
+        self._scope.cancel()
+
     def cut(self) -> None:
         """End the connection immediately, even in the middle of a command."""
         self.tally.note_end(EndedBy.NODE)
@@ -384,6 +405,8 @@ class Connection:
     async def close(self) -> None:
         """Release the socket and the subscriptions, also in a cancelled task; `run` does so too."""
         self._login.end()
+        self._outbox.close()
+        self._account.close()
         # Unsubscribing yields after every few hundred names, and must not be cancelled halfway.
         with trio.CancelScope(shield=True):
             try:
@@ -445,9 +468,9 @@ class Connection:
         with self._login.scope:
             while not self.client.is_leaving:
                 self._lift_limits_after_login()
-                work = await self._wait_for_task_work()
+                await self._wait_for_task_work()
                 try:
-                    await self._outbox.queue_and_wait(await work())
+                    await self._run_task_work()
                     if not self._pipeline:
                         await self._answer_further_in_task()
                 except NoReplyError:  # A blocking command was interrupted, and has changed nothing.
@@ -460,6 +483,17 @@ class Connection:
                     self._outbox.queue(resp.error(f"ERR Protocol error: {error}"))
                     self.tally.note_end(EndedBy.NODE, Cause.BAD_REQUEST)
                     return
+
+    async def _run_task_work(self) -> None:
+        """Run `_task_work`, queue its reply, and wait until the client has read enough."""
+        self._outbox.queue_reply(await self._task_work())
+        self._task_work = self._mark_leaving  # The work may refer to a large reply.
+        await self._after_reply()
+
+    async def _after_reply(self) -> None:
+        """Release a command's memory, now that its reply is queued; wait for the client to read."""
+        self._account.release()
+        await self._outbox.wait_for_capacity()
 
     def _park_if_repeatable(self) -> None:
         """Park the client, if the next process can repeat its interrupted blocking command."""
@@ -476,8 +510,8 @@ class Connection:
             self._reader.limits = REQUEST_LIMITS
             self._login.end()
 
-    async def _wait_for_task_work(self) -> Work:
-        """Let the reactor answer requests until one needs this task, and return that work."""
+    async def _wait_for_task_work(self) -> None:
+        """Let the reactor answer requests until one needs this task, and is in `_task_work`."""
         self._has_task_work = trio.Event()
         self._is_task_active = False
         try:
@@ -486,7 +520,6 @@ class Connection:
         finally:
             self._is_task_active = True
             self.stop_reading()
-        return self._task_work
 
     async def _answer_further_in_task(self) -> None:
         """Answer further requests that have arrived, for as long as they need this task."""
@@ -498,7 +531,8 @@ class Connection:
             if request is None or isinstance(request, tuple):  # A tuple needs no task.
                 return
             self._next_request = None
-            await self._outbox.queue_and_wait(await request())
+            self._task_work = request
+            await self._run_task_work()
             if answered_count % REQUESTS_PER_SLICE_MAX == 0:
                 await trio.lowlevel.checkpoint()
 
@@ -669,6 +703,7 @@ class Connection:
         """Start all requests that have arrived, up to one that has to wait."""
         replies: list[bytes] = []
         unsent_bytes = self._outbox.size_bytes  # Includes the `replies`, as they are collected.
+        unsent_bytes_max = self._outbox.unsent_bytes_max
         started_count = 0
         slice_ends_at = time.perf_counter() + TIME_SLICE_S_MAX
         if not self._pipeline:
@@ -677,7 +712,7 @@ class Connection:
         # Start requests that need no task (tuples), until the time slice ends or the client has
         # too many replies to read.
         while isinstance(request := self._peek_request_until(slice_ends_at), tuple) and (
-            started_count < REQUESTS_PER_SLICE_MAX and unsent_bytes <= UNSENT_BYTES_MAX
+            started_count < REQUESTS_PER_SLICE_MAX and unsent_bytes <= unsent_bytes_max
         ):
             if isinstance(request, Call):
                 # A request without a key waits until all those before it are answered.
@@ -726,9 +761,9 @@ class Connection:
             # `progress` is None unless the client is being drained.
             if self.drain.progress is not None:
                 self.drain.on_reply_sent()
-        elif self._outbox.size_bytes > UNSENT_BYTES_MAX:
+        elif self._outbox.is_full:
             pass  # The outbox calls `advance_soon` once the client has read.
-        elif started_count == REQUESTS_PER_SLICE_MAX or unsent_bytes > UNSENT_BYTES_MAX:
+        elif started_count == REQUESTS_PER_SLICE_MAX or unsent_bytes > unsent_bytes_max:
             self.advance_soon()  # Other clients are served first.
         elif not self._pipeline and not isinstance(request, tuple):
             # The request needs the task, and all requests before it are answered.
@@ -781,18 +816,19 @@ class Connection:
         """Return the encoded reply to a read-only request, from this node's copy of the key.
 
         Returns None if the node is not certain of the current value, or if the reply needs the
-        task.
+        task, or may have to wait for the node's budget.
         """
         assert self.client.keyspace is not None
         outcome = self.client.keyspace.try_local_read(plan.steps[0])
         reply = None if outcome is None else self._reply_for_outcome(plan, outcome)
-        return reply if isinstance(reply, bytes) else None
+        if not isinstance(reply, bytes):
+            return None
+        must_wait = len(reply) > SMALL_REPLY_BYTES and self._reply_budget.ordinary.is_used_up
+        return None if must_wait else reply
 
     def _submit_all(self) -> None:
         """Submit all requests of the pipeline that may run now."""
-        while self._outbox.size_bytes <= UNSENT_BYTES_MAX and (
-            batch := self._pipeline.start_next()
-        ):
+        while not self._outbox.is_full and (batch := self._pipeline.start_next()):
             step = batch[0].plan.steps[0] if len(batch) == 1 else _combined_step(batch)
             if step.change is require_transaction:  # This marks a change that needs a transaction.
                 self._hand_batch_to_task(batch)
@@ -816,6 +852,8 @@ class Connection:
         """Record the outcome of the requests in `batch`, and send all replies that are ready."""
         try:
             self._set_replies(batch, outcome)
+            if not self._pipeline.awaits_task:  # Otherwise the task still has a reply to encode.
+                self._account.release()
             # Continue after the reactor's batch if other requests are in flight, whose replies may
             # be ready by then, or if this call comes from within `_submit`.
             if self._pipeline.is_idle and not self._is_submitting:
@@ -849,6 +887,7 @@ class Connection:
 
     def _hand_batch_to_task(self, batch: Sequence[PendingReply]) -> None:
         """Have the task run the requests of `batch`, once the earlier replies are sent."""
+        self._account.release()  # The task computes the replies again.
         work: bytes | Work = partial(self._execute_plans, [pending.plan for pending in batch])
         for pending in batch:
             self._pipeline.set_reply(pending, work)
@@ -860,8 +899,8 @@ class Connection:
         async def send_replies(replies: Sequence[Reply]) -> None:
             for reply in replies:
                 self.client.count_refusal(reply)
-            encoded = [await encode_reply(reply, self.client.dialect) for reply in replies]
-            await self._outbox.queue_and_wait(b"".join(encoded))
+                self._outbox.queue_reply(await encode_reply(reply, self.client.dialect))
+            await self._after_reply()
 
         assert self.client.keyspace is not None
         await execute_pipelined(self.client.keyspace, plans, send_replies)
@@ -953,7 +992,7 @@ class Connection:
 
 async def _await_and_encode(
     client: ClientState, pending: Awaitable[Reply], dialect: ReplyDialect
-) -> bytes:
+) -> bytes | LongReply:
     reply = await pending
     client.count_refusal(reply)
     return await encode_reply(reply, dialect)
@@ -973,4 +1012,6 @@ def _combined_step(batch: Sequence[PendingReply]) -> KeyStep:
     key = batch[0].key
     changes = [pending.plan.steps[0].change for pending in batch]
     is_one_key = require_transaction not in changes and all(pending.key == key for pending in batch)
-    return KeyStep(key, CombinedChange(changes) if is_one_key else require_transaction)
+    return KeyStep(
+        key, CombinedChange(changes, is_pipeline=True) if is_one_key else require_transaction
+    )

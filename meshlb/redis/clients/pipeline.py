@@ -21,6 +21,7 @@ from operator import attrgetter
 from typing import Final
 
 from meshlb.redis.keys.changes import CommandPlan
+from meshlb.redis.protocol.replies import LongReply
 
 READS_IN_FLIGHT_MAX: Final = 64
 """The most reads of one client that are answered together. Further reads wait."""
@@ -37,7 +38,7 @@ COMBINED_MIN: Final = 3
 Fewer run one after the other, because using several keys atomically takes two round trips.
 """
 
-Work = Callable[[], Awaitable[bytes]]
+Work = Callable[[], Awaitable[bytes | LongReply]]
 """An async function that the connection's task runs; it returns the encoded replies to send."""
 
 
@@ -60,7 +61,7 @@ class PendingReply:
 class Pipeline:
     """The requests on keys of one connection; `len` counts those whose reply has not been sent."""
 
-    __slots__ = ("_awaits_task", "_in_flight", "_requests", "_waiting")
+    __slots__ = ("_in_flight", "_requests", "_waiting", "awaits_task")
 
     def __init__(self) -> None:
         self._requests: deque[PendingReply] = deque()
@@ -69,7 +70,7 @@ class Pipeline:
         """The requests that have not started yet, which are the last ones in `_requests`."""
         self._in_flight = 0
         """The number of requests that have started, and have no reply yet."""
-        self._awaits_task = False
+        self.awaits_task = False
         """Whether a reply is `Work` for the task, which `pop_ready` has yet to return.
 
         No request starts meanwhile.
@@ -99,7 +100,7 @@ class Pipeline:
 
         The result is empty if there are none, or if they have to wait for earlier requests.
         """
-        if not self._waiting or self._awaits_task or self._in_flight:
+        if not self._waiting or self.awaits_task or self._in_flight:
             return ()
         if len(self._waiting) == 1:
             count = 1
@@ -137,7 +138,7 @@ class Pipeline:
     def set_reply(self, request: PendingReply, reply: bytes | Work) -> None:
         """Record the reply to a request that was in flight, or the `Work` that will produce it."""
         request.reply = reply
-        self._awaits_task = self._awaits_task or not isinstance(reply, bytes)
+        self.awaits_task = self.awaits_task or not isinstance(reply, bytes)
         self._in_flight -= 1
 
     def pop_ready(self) -> tuple[bytes, Work | None]:
@@ -150,7 +151,7 @@ class Pipeline:
         while self._requests and (reply := self._requests[0].reply) is not None:
             self._requests.popleft()
             if not isinstance(reply, bytes):
-                self._awaits_task = False
+                self.awaits_task = False
                 return b"".join(replies), reply
             replies.append(reply)
         return b"".join(replies), None

@@ -50,6 +50,7 @@ from meshlb.redis.clients.tls import RedisTls, RedisTlsStream
 from meshlb.redis.keys.keyspace import Keyspace
 from meshlb.redis.protocol import resp
 from meshlb.redis.pubsub.hub import Hub
+from meshlb.redis.reply_budget import ReplyBudget
 from meshlb.redis.transactions.multi_key_commit import Commits
 from meshlb.redis.upgrade.client_handover import PASSWORD_KEY, ParkedClient
 
@@ -176,6 +177,7 @@ class RedisServer:
         self._stopped_accepting = trio.Event()
         """The event that is set once the accept loop has ended."""
         self.counters = RedisCounters()
+        self._reply_budget = ReplyBudget()
         self._stall_detector = StallDetector()
         """Notices that this process was frozen, so that clients may have given up their requests.
         """
@@ -707,6 +709,7 @@ class RedisServer:
                 self.keyspace,
                 reactor=self._reactor,
                 counters=self.counters,
+                reply_budget=self._reply_budget,
                 stall_detector=self._stall_detector,
                 unauthenticated=self._unauthenticated,
                 address=address,

@@ -103,7 +103,8 @@ async def block_until_reply(
         reply = await _attempt_once(attempt, has_waited)
         has_popped = reply is not None and not isinstance(reply, ErrorReply)
         if has_popped and undo_pop is not None and has_left():
-            with client_check(None):  # Otherwise the change is refused, as its client has left.
+            # Otherwise the change is refused, as its client has left.
+            with client_check(None), keyspace.account.exempt():
                 await undo_pop(reply)
             reply = None
         is_blocked = True
@@ -178,6 +179,7 @@ async def _retry_on_changes(
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(watch_disconnect)
                 while reply is None and not is_disconnecting and trio.current_time() < deadline:
+                    keyspace.account.release()
                     with trio.move_on_at(min(deadline, trio.current_time() + POLL_KEYS_S)):
                         await watch.changed.wait()
                     watch.changed = trio.Event()

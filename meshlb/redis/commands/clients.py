@@ -16,6 +16,7 @@ from meshlb.redis.commands.table import MANY, CommandTable
 from meshlb.redis.keys.changes import CommandError
 from meshlb.redis.keys.keyspace import DATABASES
 from meshlb.redis.protocol.numbers import integer
+from meshlb.redis.protocol.options import options_in
 from meshlb.redis.protocol.replies import OK, ErrorReply, Reply, StatusReply, TextReply
 from meshlb.redis.protocol.resp import DIALECTS, Request
 
@@ -101,19 +102,20 @@ def _hello(client: ClientState, arguments: Request) -> Reply:
         return ErrorReply("NOPROTO unsupported protocol version")
 
     name = client.name  # It is kept unless the option SETNAME replaces it.
-    while options:
-        match [options[0].upper(), *options[1:]]:
-            case [b"AUTH", user, password, *remaining_options]:
+    parsed_count = 0
+    for option in options_in(options, {b"AUTH": 2, b"SETNAME": 1}):
+        match option:
+            case [b"AUTH", user, password]:
                 if not client.log_in(user, password):
                     return _refuse_login(client, _BAD_PASSWORD)
-            case [b"SETNAME", name, *remaining_options]:
+            case [b"SETNAME", name]:
                 if not _is_valid_client_name(name):
                     return _BAD_NAME
             case _:
                 return ErrorReply(
-                    f"ERR Syntax error in HELLO option '{excerpt_for_error(options[0])}'"
+                    f"ERR Syntax error in HELLO option '{excerpt_for_error(options[parsed_count])}'"
                 )
-        options = remaining_options
+        parsed_count += len(option)
 
     if not client.is_authenticated:
         client.counters.logins_refused += 1

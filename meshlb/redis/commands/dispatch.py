@@ -6,6 +6,7 @@ As a shortcut, the connection asks `single_step_plan` whether the request is a p
 one key, which it can batch with other pipelined requests.
 """
 
+from functools import partial
 from typing import Final
 
 from meshlb.errors import RedisLimit
@@ -24,9 +25,9 @@ from meshlb.redis.commands.types import (
     strings,
 )
 from meshlb.redis.keys.changes import CommandError, CommandPlan
-from meshlb.redis.protocol.replies import ErrorReply, Reply, StatusReply, encode_reply
+from meshlb.redis.protocol.replies import ErrorReply, LongReply, Reply, StatusReply, encode_reply
 from meshlb.redis.protocol.resp import Request
-from meshlb.redis.transactions.transaction import QUEUED_BYTES_MAX
+from meshlb.redis.transactions.transaction import QUEUED_BYTES_MAX, Transaction
 
 COMMANDS: Final[dict[str, Command]] = {
     **clients.COMMANDS,
@@ -67,26 +68,40 @@ def look_up_call(client: ClientState, request: Request) -> Call | ErrorReply:
     if command is None or (client.keyspace is None and command.needs_keys):
         return _unknown_command_error(client, name)
     if len(arguments) not in command.arity:
-        return _arity_error(name)
+        return _refusal_of(name, _arity_error(name))
     if not client.is_authenticated and not command.no_auth:
         client.counters.logins_refused += 1
-        return ErrorReply("NOAUTH Authentication required.")
+        return _refusal_of(name, ErrorReply("NOAUTH Authentication required."))
     # In RESP2, a client with subscriptions may use only a few commands.
     if not command.for_subscribers and client.is_in_subscriber_mode:
-        return ErrorReply(
+        error = ErrorReply(
             f"ERR Can't execute '{name.lower()}': only (P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / "
             "QUIT / RESET are allowed in this context"
         )
+        return _refusal_of(name, error)
     return Call(command, arguments)
 
 
-async def execute_and_encode(client: ClientState, call: Call | ErrorReply) -> bytes:
+class _RefusedExec(ErrorReply):
+    """The reply to an EXEC that cannot run; as in Redis, it ends the transaction all the same."""
+
+
+def _refusal_of(name: str, error: ErrorReply) -> ErrorReply:
+    """Return the reply to the command `name`, which is refused with `error`."""
+    if name != "EXEC":
+        return error
+    return _RefusedExec(f"EXECABORT Transaction discarded because of: {error.removeprefix('ERR ')}")
+
+
+async def execute_and_encode(client: ClientState, call: Call | ErrorReply) -> bytes | LongReply:
     """Execute a request, or queue it after MULTI; return the encoded reply.
 
     If the command has already sent a part of its reply, as a long SUBSCRIBE does, the result is
     only the remainder.
     """
     if isinstance(call, ErrorReply):
+        if isinstance(call, _RefusedExec):
+            client.transaction = Transaction()
         # As in Redis, a request that is refused after MULTI makes EXEC fail.
         client.transaction.is_faulty = client.transaction.is_open
         reply: Reply = call
@@ -94,8 +109,10 @@ async def execute_and_encode(client: ClientState, call: Call | ErrorReply) -> by
         reply = _queue_for_exec(client, call)
     elif _is_abandoned_script(client, call):
         reply = pubsub.drop_abandoned(client)
-    else:
+    elif client.keyspace is None:
         reply = await run(client, call)
+    else:
+        reply = await client.keyspace.account.run_with_room(partial(run, client, call))
     client.count_refusal(reply)
     return await encode_reply(reply, client.dialect)
 

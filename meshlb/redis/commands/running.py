@@ -22,6 +22,7 @@ from meshlb.redis.keys.changes import CommandError, CommandPlan
 from meshlb.redis.keys.keyspace import Keyspace, error_reply
 from meshlb.redis.protocol.replies import Reply
 from meshlb.redis.protocol.resp import Request
+from meshlb.redis.reply_budget import NO_ROOM, NoRoomError, ReplyCounter
 from meshlb.redis.time_slices import TaskPace
 from meshlb.redis.transactions.atomic import execute_plan, execute_without_snapshot, run_transaction
 from meshlb.redis.transactions.transaction import WatchedKeys
@@ -189,13 +190,16 @@ async def _run_on_snapshot(
 async def _run_each(client: ClientState, calls: Sequence[Call]) -> list[Reply]:
     """Execute `calls` in order; as in Redis, the error of one command does not stop the others."""
     replies: list[Reply] = []
+    counter = ReplyCounter()
     pace = TaskPace()
     for call in calls:
         try:
             replies.append(await _run_or_raise(client, call))
         except CommandError as error:
             replies.append(error_reply(error))
-        await pace.yield_if_due()
+        if replies[-1] is NO_ROOM:  # BLMOVE returns all errors as its reply.
+            raise NoRoomError
+        await counter.add_in_slices(replies[-1], pace)
     return replies
 
 

@@ -33,8 +33,11 @@ from meshlb.redis.keys.keyspace import Keyspace
 from meshlb.redis.keys.list_items import ListItems
 from meshlb.redis.keys.scores import Scores
 from meshlb.redis.protocol.numbers import integer, score
-from meshlb.redis.protocol.replies import ErrorReply, Reply
+from meshlb.redis.protocol.options import options_in
+from meshlb.redis.protocol.replies import VALUE_OVERHEAD_BYTES, ErrorReply, Reply
 from meshlb.redis.protocol.resp import Request
+from meshlb.redis.reply_budget import ReplyCounter, within_limit
+from meshlb.redis.time_slices import TaskPace
 
 COMMANDS: Final = CommandTable()
 
@@ -72,7 +75,7 @@ class _SortOptions(NamedTuple):
             case Scores():
                 elements = [name for _, name in content.in_order()]
             case SetMembers():
-                content.load()  # A large set loads its members only on demand.
+                content.load_with_pauses()  # A large set loads its members only on demand.
                 # A set has no order of its own; as in Redis, a stored result gets a defined one.
                 elements = [*content] if self.store_key is None else sorted(content)
             case ListItems():
@@ -92,7 +95,10 @@ class _SortOptions(NamedTuple):
             elements = [element for _, element in sorted(pairs, reverse=self.is_descending)]
         start = max(0, self.limit_offset)
         stop = None if self.limit_count < 0 else start + self.limit_count
-        return elements[start:stop]
+        selected = elements[start:stop]
+        if len(self.get_patterns) > 1:  # Even a list of that many nulls may be too large to build.
+            ReplyCounter().add_bytes(VALUE_OVERHEAD_BYTES * len(selected) * len(self.get_patterns))
+        return selected
 
     def _sort_key(self, text: Reply) -> tuple[float, bytes]:
         """Return the value by which a weight is compared; `text` is None for a missing key."""
@@ -109,19 +115,19 @@ def _parse_options(arguments: Request, *, may_store: bool) -> _SortOptions:
     key, *unparsed = arguments
     options = _SortOptions(key)
     get_patterns: list[bytes] = []
-    while unparsed:
-        match [unparsed[0].upper(), *unparsed[1:]]:
-            case [b"ASC" | b"DESC" as order, *unparsed]:
+    for option in options_in(unparsed, {b"LIMIT": 2, b"BY": 1, b"GET": 1, b"STORE": 1}):
+        match option:
+            case [b"ASC" | b"DESC" as order]:
                 options = options._replace(is_descending=order == b"DESC")
-            case [b"ALPHA", *unparsed]:
+            case [b"ALPHA"]:
                 options = options._replace(is_alphabetic=True)
-            case [b"LIMIT", offset, count, *unparsed]:
+            case [b"LIMIT", offset, count]:
                 options = options._replace(limit_offset=integer(offset), limit_count=integer(count))
-            case [b"BY", pattern, *unparsed]:
+            case [b"BY", pattern]:
                 options = options._replace(by_pattern=pattern)
-            case [b"GET", pattern, *unparsed]:
+            case [b"GET", pattern]:
                 get_patterns.append(pattern)
-            case [b"STORE", target, *unparsed] if may_store:
+            case [b"STORE", target] if may_store:
                 options = options._replace(store_key=target)
             case _:
                 raise CommandError(SYNTAX_ERROR)
@@ -151,7 +157,8 @@ def _sort_planner(*, may_store: bool) -> Planner:
                 for element in selected
                 for get_pattern in options.get_patterns
             ]
-            return KeyOutcome(document, values)
+            may_repeat = len(options.get_patterns) > 1
+            return KeyOutcome(document, within_limit(values) if may_repeat else values)
 
         return read_only_plan(options.key, sort_own_key, reads_all_elements=True)
 
@@ -176,9 +183,12 @@ async def _sort_in_transaction(options: _SortOptions, keyspace: Keyspace) -> Rep
     selected = options.sort_and_limit(elements, weights)
 
     # Each GET pattern gives a column, and the reply lists the values element by element.
-    columns = [
-        await _look_up_pattern(keyspace, pattern, selected) for pattern in options.get_patterns
-    ]
+    columns = []
+    counter = ReplyCounter()
+    pace = TaskPace()
+    for pattern in options.get_patterns:
+        columns.append(await _look_up_pattern(keyspace, pattern, selected))
+        await counter.add_in_slices(columns[-1], pace)
     values = [value for row in zip(*columns, strict=True) for value in row]
     if options.store_key is None:
         return values

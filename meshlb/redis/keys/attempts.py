@@ -59,6 +59,8 @@ from meshlb.redis.keys.list_items import ItemMove, ItemParts, ListItems
 from meshlb.redis.keys.parts import Parts, StoredParts, new_part_name
 from meshlb.redis.keys.scores import Ranking
 from meshlb.redis.keys.stream import ChunkList, EntryStream, NewChunks
+from meshlb.redis.protocol.replies import OK, Reply, reply_sizes
+from meshlb.redis.reply_budget import ReplyAccount, ReplyRefusedError
 from meshlb.redis.time_slices import TIME_SLICE_S_MAX, ExternalWait, TaskPace, run_in_time_slices
 from meshlb.redis.transactions.queue import TransactionQueue
 
@@ -91,6 +93,9 @@ MISSING_PART_PAUSE_S: Final = 0.03
 
 When a partition ends, a key may reach this node shortly before its parts do.
 """
+
+QUICK_BATCHES_MAX: Final = 8
+"""How many batches of a reply's elements are counted without a pause."""
 
 NEW_PARTS_LIFETIME_MS: Final = 120_000
 """How long a change may use the parts that it has stored; later, a sweep could remove them."""
@@ -144,6 +149,7 @@ class ChangeAttempt:
     """Applies one `KeyChange` to one key, and keeps state across the retries that this takes."""
 
     __slots__ = (
+        "_account",
         "_began_at",
         "_change",
         "_events",
@@ -159,7 +165,9 @@ class ChangeAttempt:
         "key",
     )
 
-    def __init__(self, key: bytes, change: KeyChange, parts: Parts, now_ms: int) -> None:
+    def __init__(
+        self, key: bytes, change: KeyChange, parts: Parts, now_ms: int, account: ReplyAccount
+    ) -> None:
         """Set up the change.
 
         Args:
@@ -168,7 +176,9 @@ class ChangeAttempt:
                 and the time to a `KeyOutcome`: the new document, the reply and the keyspace events.
             parts: reads, stores and caches the parts of large keys.
             now_ms: the time now.
+            account: is charged with the reply, and with the parts that are loaded for it.
         """
+        self._account = account
         self.key = key
         self._change = change
         self._parts = parts
@@ -236,8 +246,9 @@ class ChangeAttempt:
                     return current, NeedsTask(current)
         except StopIteration as end:
             result: _ChangeResult = end.value
-        except SeveralKeysError:
-            # The task meets the same error and raises it; its caller then starts a transaction.
+        except SeveralKeysError, ReplyRefusedError:
+            # The task meets the same error and raises it. Its caller then starts a transaction,
+            # divides a pipeline, or waits for the budget.
             return current, NeedsTask(current)
         except CommandError as error:
             return current, error
@@ -250,7 +261,9 @@ class ChangeAttempt:
             self._results += (result,)
         return result.new_value, result.outcome
 
-    def _compute_change(self, current: Value | None) -> _ChangeGenerator:
+    def _compute_change(
+        self, current: Value | None, *, is_in_task: bool = False
+    ) -> _ChangeGenerator:
         """Compute the change from the value `current`, and return the result.
 
         Yields:
@@ -269,12 +282,19 @@ class ChangeAttempt:
                 self._parts.stream_sizes.bytes_max,
                 blocks_loop=is_first_try,
             )
+            if is_in_task and isinstance(document.content, Elements) and document.content.division:
+                document.content.division.may_pause = True
         parts_before = _parts_of(document)
 
         now_ms = self._now_ms
         if current is not None and current.expires_at_ms:
             now_ms = self._time_before(current.expires_at_ms)
         outcome = yield from steps_of(self._change, document, now_ms, self._parts.clock_ms)
+        reply = outcome.reply
+        if type(reply) is bytes:
+            self._account.charge(len(reply))
+        elif not (reply is OK or reply is None or type(reply) is int):
+            yield from self._charge(reply)
         new_document = outcome.document
         if new_document is document:  # The command has only read the key.
             return _ChangeResult(current, current, outcome)
@@ -314,6 +334,13 @@ class ChangeAttempt:
         return _ChangeResult(
             current, value or encode(new_document), outcome, parts_before, _parts_of(new_document)
         )
+
+    def _charge(self, reply: Reply) -> Generator[None]:
+        """Charge the client with `reply`; yield only if it is long, as that may cost a task."""
+        for batch_count, size_bytes in enumerate(reply_sizes(reply), 1):
+            self._account.charge(size_bytes)
+            if batch_count > QUICK_BATCHES_MAX:
+                yield
 
     def _time_before(self, expires_at_ms: int) -> int:
         """Return the time now, for a change of a value that lives until `expires_at_ms`.
@@ -447,14 +474,14 @@ class ChangeAttempt:
         if self._part_contents is None:
             self._part_contents = {}
         pace = TaskPace()
-        steps = self._compute_change(current)
+        steps = self._compute_change(current, is_in_task=True)
         try:
             while True:
                 need = next(steps)
                 if need is None or isinstance(need, ExternalWait):
                     await pace.after_step(need)
                 elif isinstance(need, MissingError):
-                    if need.work is not None:  # A large sorted set has to be put in order first.
+                    if need.work is not None:  # A large key has to be loaded or put in order.
                         await run_in_time_slices(need.work)
                     elif not await self._fetch_parts(need):
                         return None
@@ -479,7 +506,7 @@ class ChangeAttempt:
         wanted = {*missing.parts}
         unfetched = (name for name in missing.all_parts if name not in self._part_contents)
         wanted.update(islice(unfetched, len(self._part_contents)))
-        self._part_contents.update(await self._parts.fetch(self.key, wanted))
+        self._part_contents.update(await self._parts.fetch(self.key, wanted, self._account))
         if self._part_contents.keys() >= {*missing.parts}:
             return True
         # A part no longer exists, so the value that refers to it is probably out of date.

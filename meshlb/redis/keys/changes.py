@@ -7,7 +7,7 @@ step several times, so the step must not read a clock: the time is passed in.
 """
 
 from abc import ABC, abstractmethod
-from collections.abc import Awaitable, Callable, Generator, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Collection, Generator, Iterable, Sequence
 from functools import partial
 from types import FunctionType
 from typing import Any, Final, NamedTuple
@@ -20,6 +20,7 @@ from meshlb.redis.keys.list_items import ListItems
 from meshlb.redis.keys.scores import Scores
 from meshlb.redis.protocol.replies import ErrorReply, Reply, reply_size_bytes
 from meshlb.redis.pubsub.payloads import Publication
+from meshlb.redis.reply_budget import ReplyCounter
 from meshlb.redis.scripts.limits import OUTPUT_BYTES_MAX
 from meshlb.redis.time_slices import ExternalWait
 
@@ -168,6 +169,8 @@ class CommandPlan(NamedTuple):
     """The transaction to run instead if the step raises `SeveralKeysError`, or there is no step."""
     is_renewal: bool = False
     """Whether the command changes only the expiry, and so nothing if its key is missing."""
+    returns_strings: bool = False
+    """Whether the reply has the strings of all keys, so that it can be counted as they are read."""
 
     @property
     def keys(self) -> Sequence[bytes]:
@@ -271,8 +274,10 @@ class CombinedChange(SteppedChange):
     The reply is a list of their replies, with an error for each change that failed.
     """
 
-    def __init__(self, changes: Sequence[KeyChange]) -> None:
+    def __init__(self, changes: Sequence[KeyChange], *, is_pipeline: bool = False) -> None:
+        """Combine `changes`; `is_pipeline` says that they could also run separately."""
         self._changes = changes
+        self._is_pipeline = is_pipeline
         self.is_script = all(map(is_script, changes))
 
     def __len__(self) -> int:
@@ -281,7 +286,12 @@ class CombinedChange(SteppedChange):
     def steps(
         self, document: Document | None, now_ms: int, clock_ms: Clock
     ) -> Generator[MissingError | ExternalWait | None, None, KeyOutcome]:
-        """Apply one change after the other, and return their combined outcome."""
+        """Apply one change after the other, and return their combined outcome.
+
+        Raises:
+            ReplyTooLargeError: the replies are too large together.
+        """
+        counter = ReplyCounter(is_pipeline=self._is_pipeline)
         replies: list[Reply] = []
         events: list[str | Publication] = []
         output_bytes = 0
@@ -308,7 +318,7 @@ class CombinedChange(SteppedChange):
                 document = None
             replies.append(outcome.reply)
             events += outcome.events
-            yield None
+            yield from counter.add_in_steps(outcome.reply)
         return KeyOutcome(document, replies, events)
 
 
@@ -324,7 +334,7 @@ def read_only_plan(
     )
 
 
-type Preload = Iterable[bytes] | None
+type Preload = Collection[bytes] | None
 """The elements of a large key to load before a command runs; None for all of them."""
 
 ON_DEMAND: Final[Preload] = ()
@@ -342,7 +352,7 @@ def read_plan[C: Content](
     def change(document: Document | None, now_ms: int) -> KeyOutcome:
         content = content_of(document, type(empty))
         if isinstance(content, Elements):
-            content.load(preload)
+            content.load_with_pauses(preload)
         return KeyOutcome(document, make_reply(empty if content is None else content))
 
     return read_only_plan(key, change, reads_all_elements=preload is None)

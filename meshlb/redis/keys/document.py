@@ -220,6 +220,11 @@ def decode_stream(value: Value | None) -> EntryStream | None:
     return content if isinstance(content, EntryStream) else None
 
 
+def holds_string(value: Value) -> bool:
+    """Return whether `value` is the stored form of a string, without decoding it."""
+    return value.data.startswith(_PACKED_STRING_LETTER, _LETTER_OFFSET)
+
+
 def largest_element_bytes(value: Value) -> int:
     """Return the size of the largest element that a key's value or a part holds.
 
@@ -355,6 +360,7 @@ _CODECS_BY_TYPE: Final[dict[type, _Codec]] = {
 _CODECS_BY_LETTER: Final = {codec.letter: codec for codec in _CODECS_BY_TYPE.values()}
 _packer = msgpack.Packer(autoreset=True)
 _PACKED_STREAM_LETTER: Final[bytes] = _packer.pack(_CODECS_BY_TYPE[EntryStream].letter)
+_PACKED_STRING_LETTER: Final[bytes] = _packer.pack(_CODECS_BY_TYPE[bytes].letter)
 _PACKED_PART_LETTER: Final[bytes] = _packer.pack(PART_LETTER)
 _LETTER_OFFSET: Final = 2
 """Where the type's letter is in a value: the list's header and the version take a byte each."""

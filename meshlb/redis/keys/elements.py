@@ -12,7 +12,7 @@ large, `plan_parts` merges them into new parts; the caller stores these, and cal
 """
 
 from bisect import bisect_right
-from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Generator, Iterable, Iterator, Mapping, Sequence
 from random import Random
 from typing import Any, Final, NamedTuple, Self
 from zlib import crc32
@@ -42,6 +42,9 @@ PART_LIST_ENTRY_BYTES: Final = 16
 
 PARTS_AT_ONCE_MAX: Final = 16
 """The most parts that are processed in one go; work on more is split into time slices."""
+
+ELEMENTS_AT_ONCE_MAX: Final = 16_384
+"""The most named elements that a read loads in one go; for more, it loads all, with pauses."""
 
 MERGED_PARTS_MAX: Final = 16
 """The most adjacent parts that are merged, sorted and split again in one go during a rewrite."""
@@ -136,7 +139,15 @@ class PartRewrite(NamedTuple):
 class Division:
     """The parts of a divided key, and what one command has loaded from them so far."""
 
-    __slots__ = ("blocks_loop", "deleted", "find_part", "is_fully_loaded", "loaded", "parts")
+    __slots__ = (
+        "blocks_loop",
+        "deleted",
+        "find_part",
+        "is_fully_loaded",
+        "loaded",
+        "may_pause",
+        "parts",
+    )
 
     def __init__(self, parts: PartList, find_part: FindPart, deleted: Iterable[bytes] = ()) -> None:
         """Start with nothing loaded. `deleted` names deleted elements that are still in parts."""
@@ -150,6 +161,8 @@ class Division:
         """Whether all elements were loaded."""
         self.blocks_loop = False
         """Whether the caller blocks the event loop, so that only a task may load many parts."""
+        self.may_pause = False
+        """Whether a task runs the command and retries it on this very object, unlike a script."""
 
     def part_of(self, element: bytes) -> bytes:
         """Return the name of the only part that may have `element`."""
@@ -237,6 +250,22 @@ class Elements[V](dict[bytes, V]):
             if name in contents[part]:
                 self._load_one(division, name, contents[part][name])
 
+    def load_with_pauses(self, elements: Collection[bytes] | None = None) -> None:
+        """Load like `load`; if that is long work, leave it to the task through a `MissingError`."""
+        division = self.division
+        if division is None or division.is_fully_loaded:
+            return
+        if elements is None:
+            is_long = len(division.parts.names) > PARTS_AT_ONCE_MAX
+        else:
+            is_long = len(elements) > ELEMENTS_AT_ONCE_MAX
+        if is_long and division.blocks_loop:
+            raise MissingError(())  # The caller retries in a task.
+        if is_long and division.may_pause:
+            contents = division.part_contents(division.parts.names)
+            raise MissingError((), work=self._load_parts(division, contents.values()))
+        self.load(elements)
+
     def _load_one(self, division: Division, name: bytes, value: V) -> None:
         """Note a part's `value` for `name`; add it unless the element is deleted or inline."""
         division.loaded[name] = value
@@ -251,7 +280,12 @@ class Elements[V](dict[bytes, V]):
         parts = division.parts.names
         if division.blocks_loop and len(parts) > PARTS_AT_ONCE_MAX:
             raise MissingError(parts)  # The caller retries in a task, even if they are in memory.
-        for content in division.part_contents(parts).values():
+        for _ in self._load_parts(division, division.part_contents(parts).values()):
+            pass
+
+    def _load_parts(self, division: Division, contents: Iterable[PartContent]) -> Generator[None]:
+        """Load the `contents` of all parts, and yield after each one."""
+        for content in contents:
             names = content.keys()
             # If no element of this part is inline, deleted or loaded, add all of them in bulk.
             # An element that was loaded and then deleted is only in `loaded`.
@@ -262,6 +296,7 @@ class Elements[V](dict[bytes, V]):
             else:
                 for name in [name for name in names if name not in division.loaded]:
                     self._load_one(division, name, content[name])
+            yield
         division.is_fully_loaded = True
         self._unloaded_count = 0
 

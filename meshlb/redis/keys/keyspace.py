@@ -26,6 +26,7 @@ from __future__ import annotations  # Inner functions would otherwise evaluate t
 
 import os
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
+from functools import partial
 from typing import Final, Self, cast
 
 import trio
@@ -43,7 +44,7 @@ from meshlb.redis.keys.changes import (
     KeyStep,
     SeveralKeysError,
 )
-from meshlb.redis.keys.document import Content, Document, DocumentError
+from meshlb.redis.keys.document import Content, Document, DocumentError, holds_string
 from meshlb.redis.keys.elements import Elements, MissingError
 from meshlb.redis.keys.part_keys import CHUNK_DATABASE_BIT
 from meshlb.redis.keys.part_keys import DATABASES as DATABASES
@@ -54,10 +55,21 @@ from meshlb.redis.protocol.replies import ErrorReply, Reply
 from meshlb.redis.pubsub.hub import Hub
 from meshlb.redis.pubsub.payloads import Publication
 from meshlb.redis.pubsub.subscriptions import SubscribedName, SubscriptionKind
+from meshlb.redis.reply_budget import (
+    NO_ROOM,
+    NoRoomError,
+    ReplyAccount,
+    ReplyBudget,
+    ReplyCounter,
+    ReplyRefusedError,
+    ReplyTooLargeError,
+)
 from meshlb.redis.time_slices import TaskPace, for_each_concurrently
+from meshlb.redis.transactions.abandoned_commits import end_abandoned_commits
 from meshlb.redis.transactions.multi_key_commit import Commits
 from meshlb.redis.transactions.point_in_time import (
     BatchReader,
+    CountValue,
     ValuesByKey,
     are_too_large_to_lock,
     in_atomic_batches,
@@ -135,6 +147,7 @@ class Keyspace:
         number: the number of this database, as in SELECT.
         clock_ms: reads the clock that all cluster members share, in milliseconds since 1970.
         queue: makes this node's transactions on the same keys wait for each other.
+        account: is charged with the memory that commands take for their replies.
     """
 
     def __init__(
@@ -146,6 +159,7 @@ class Keyspace:
         watchers: Watchers | None = None,
         parts: Parts | None = None,
         queue: TransactionQueue | None = None,
+        account: ReplyAccount | None = None,
     ) -> None:
         """Create the database `number` on the store `values`.
 
@@ -160,6 +174,13 @@ class Keyspace:
         self._watchers = Watchers() if watchers is None else watchers
         self._parts = Parts(values) if parts is None else parts
         self.queue = TransactionQueue() if queue is None else queue
+        self.account = ReplyAccount(ReplyBudget()) if account is None else account
+
+    def charging(self, account: ReplyAccount) -> Keyspace:
+        """Return this database for the client that has this `account`."""
+        keyspace = self.database(self.number)
+        keyspace.account = account
+        return keyspace
 
     def database(self, number: int) -> Keyspace:
         """Return the database with that `number`, on the same store or snapshot."""
@@ -170,6 +191,7 @@ class Keyspace:
             watchers=self._watchers,
             parts=self._parts,
             queue=self.queue,
+            account=self.account,
         )
 
     @property
@@ -178,8 +200,11 @@ class Keyspace:
         return self.database(self.number | CHUNK_DATABASE_BIT)
 
     async def run(self) -> None:
-        """Look after the parts of large keys periodically, until cancelled."""
-        await self._parts.run()
+        """Look after the parts of large keys, and after abandoned commits, until cancelled."""
+        assert isinstance(self.values, Commits)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._parts.run)
+            nursery.start_soon(end_abandoned_commits, self.values)
 
     def large_streams(self) -> list[StreamUsage]:
         """Return the streams of all databases that have used much of their room."""
@@ -213,8 +238,9 @@ class Keyspace:
         Other clients see none of its changes before `commit`.
         """
         assert isinstance(self.values, Commits)
-        values = TransactionSnapshot(self.values)
-        return Keyspace(values, self._hub, self.number, parts=self._parts.for_transaction(values))
+        values = TransactionSnapshot(self.values, self.account)
+        parts = self._parts.for_transaction(values)
+        return Keyspace(values, self._hub, self.number, parts=parts, account=self.account)
 
     async def read_and_check_watched(
         self, keys: Iterable[tuple[int, bytes]], watched: WatchedKeys, *, lock_keys: bool
@@ -265,7 +291,7 @@ class Keyspace:
         return is_committed
 
     async def change_atomically(
-        self, changes: Mapping[bytes, CombinedChange], *, read_bytes_max: int
+        self, changes: Mapping[bytes, CombinedChange], *, read_bytes_max: int, counter: ReplyCounter
     ) -> list[list[Reply]] | None:
         """Apply `changes` to their keys atomically; no change may depend on another key.
 
@@ -275,6 +301,7 @@ class Keyspace:
             changes: the changes of each key.
             read_bytes_max: the limit of the values' total size, in which a value counts once for
                 each change that reads it. It also limits the total size of the new values.
+            counter: limits the size of all replies together.
 
         Returns:
             The replies for each key, in the order of `changes`. None means that nothing was
@@ -301,6 +328,10 @@ class Keyspace:
                 new_bytes += 0 if new_value is None else len(new_value.data)
                 if not isinstance(outcome, KeyOutcome):  # It is a `NeedsTask` or an error.
                     raise _TooMuchError
+                try:
+                    counter.add(outcome.reply)
+                except ReplyTooLargeError:  # Consensus may have computed some replies twice.
+                    raise _TooMuchError from None
                 return new_value, outcome
 
             return change
@@ -344,6 +375,8 @@ class Keyspace:
         """
         assert isinstance(self.values, TransactionSnapshot)
         value = self.values.value_if_known(self._stored_key(key))
+        if value is not None:
+            self.account.charge(len(value.data))
         document = None if value is None else decode_undivided(value)
         return (None, None) if document is None else (value, document)
 
@@ -354,7 +387,7 @@ class Keyspace:
     async def cache_parts(self, key: bytes, names: Collection[bytes]) -> None:
         """Load these parts of the large key `key` into the node's cache."""
         try:
-            await self._parts.fetch(self._stored_key(key), names)
+            await self._parts.fetch(self._stored_key(key), names, self.account)
         except DocumentError as error:
             raise CommandError(*error.args) from error
 
@@ -382,15 +415,17 @@ class Keyspace:
         assert isinstance(self.values, TransactionSnapshot)
         with self.values.rollback_on_error():
             pace = TaskPace()
+            counter = ReplyCounter()
             replies = []
             for step in plan.steps:
                 replies.append(await self.change(*step))
-                await pace.yield_if_due()
+                await counter.add_in_slices(replies[-1], pace)
         return plan.combine_replies(replies)
 
     async def version_of(self, key: bytes) -> KeyVersion:
         """Return the current version of `key`, by which WATCH later detects a change."""
-        return KeyVersion.of(await self.values.fetch(self._stored_key(key)))
+        asked_at = trio.current_time()
+        return KeyVersion.of(await self.values.fetch(self._stored_key(key)), asked_at)
 
     async def execute(self, plan: CommandPlan) -> Reply:
         """Execute all steps of `plan` atomically, and return the reply.
@@ -409,23 +444,33 @@ class Keyspace:
         if plan.may_run_concurrently:
             if len(plan.keys) == 1:
                 return (await self.execute_grouped_by_key([plan]))[0]
-            return await self.read_together(plan.keys, lambda it: it.execute_all_or_nothing(plan))
-        return plan.combine_replies(await self._delete_together(dict(plan.steps)))
+            read = partial(Keyspace.execute_all_or_nothing, plan=plan)
+            return await self.read_together(plan.keys, read, returns_strings=plan.returns_strings)
+        with self.account.exempt():  # Earlier batches of keys may already be deleted.
+            return plan.combine_replies(await self._delete_together(dict(plan.steps)))
 
     async def read_together(
-        self, keys: Collection[bytes], read: Callable[[Keyspace], Awaitable[Reply]]
+        self,
+        keys: Collection[bytes],
+        read: Callable[[Keyspace], Awaitable[Reply]],
+        *,
+        returns_strings: bool = False,
     ) -> Reply:
         """Return the reply of `read`, which gets this database with the distinct `keys` frozen.
 
         The keys are as they all were at one moment. `read` must change nothing, and may be called
         several times. A single key is not frozen, because one step on it is atomic anyway.
+        See `CommandPlan` for `returns_strings`.
         """
         if isinstance(self.values, TransactionSnapshot) or len(keys) == 1:
             return await read(self)
         stored_keys = [self._stored_key(key) for key in keys]
         tries_left = FETCH_TRIES_MAX
         while True:
-            snapshot = self._with(await read_at_one_moment(self.values, self.queue, stored_keys))
+            count_value = self._value_counter(returns_strings=returns_strings)
+            snapshot = self._with(
+                await read_at_one_moment(self.values, self.queue, stored_keys, count_value)
+            )
             assert isinstance(snapshot.values, TransactionSnapshot)
             try:
                 return await read(snapshot)
@@ -435,6 +480,20 @@ class Keyspace:
                 if len(snapshot.values.read_set) == len(stored_keys) or not tries_left:
                     raise
 
+    def _value_counter(self, *, returns_strings: bool) -> CountValue:
+        """Return a function that counts each key's value once, however often it is read."""
+        counter = ReplyCounter()
+        counted_keys: set[bytes] = set()
+
+        def count_value(key: bytes, value: Value) -> None:
+            if key not in counted_keys:
+                counted_keys.add(key)
+                if returns_strings and holds_string(value):
+                    counter.add_bytes(len(value.data))
+                self.account.charge(len(value.data))
+
+        return count_value
+
     async def try_snapshot(self, keys: Iterable[bytes], checks_max: int) -> Keyspace | None:
         """Return this database with `keys` as of one moment; None if others keep changing them.
 
@@ -442,7 +501,8 @@ class Keyspace:
         """
         assert isinstance(self.values, Commits)
         stored_keys = [self._stored_key(key) for key in dict.fromkeys(keys)]
-        values = await BatchReader(self.values, stored_keys).without_locks(checks_max)
+        reader = BatchReader(self.values, stored_keys, self._value_counter(returns_strings=False))
+        values = await reader.without_locks(checks_max)
         return None if values is None else self._with(values)
 
     def own_copy(self, keys: Iterable[bytes]) -> Keyspace:
@@ -554,7 +614,12 @@ class Keyspace:
 
         The reply of a step that fails is its error. Once the cluster has refused a step, no further
         step begins, and the remaining ones get the same error.
+
+        Raises:
+            ReplyRefusedError: the replies need too much memory. Outside a transaction, several
+                steps must therefore only read, or reply with numbers.
         """
+        counter = ReplyCounter()
         replies: list[Reply] = [None] * len(steps)
         refusals: list[ErrorReply] = []
         pace = TaskPace()
@@ -567,7 +632,9 @@ class Keyspace:
                 return
             try:
                 replies[index] = await self.change(*steps[index])
-            except SeveralKeysError:  # This is no error reply: the caller needs a transaction.
+                if len(steps) > 1:
+                    await counter.add_in_slices(replies[index], pace)
+            except SeveralKeysError, ReplyRefusedError:  # These concern all steps.
                 raise
             except CommandError as error:
                 replies[index] = error_reply(error)
@@ -597,7 +664,7 @@ class Keyspace:
         try:
             document = self._parts.cache.decoded(self._key_prefix + step.key, value)
             outcome = step.change(document, self.clock_ms())
-        except CommandError, DocumentError, MissingError:
+        except CommandError, DocumentError, MissingError, ReplyRefusedError:
             return None  # The caller falls back to consensus, which handles the error.
         return outcome if outcome.document is document else None
 
@@ -624,7 +691,9 @@ class Keyspace:
         self.values.change_soon(attempt.key, attempt, on_answer)
 
     def _new_attempt(self, key: bytes, change: KeyChange) -> ChangeAttempt:
-        return ChangeAttempt(self._stored_key(key), change, self._parts, self.clock_ms())
+        return ChangeAttempt(
+            self._stored_key(key), change, self._parts, self.clock_ms(), self.account
+        )
 
     def _stored_key(self, key: bytes) -> bytes:
         """Return `key` with the database's number in front, after checking its length."""
@@ -755,6 +824,8 @@ def plan_reply(plan: CommandPlan, replies: Sequence[Reply]) -> Reply:
 
 def error_reply(error: CommandError | ValuesError) -> ErrorReply:
     """Return the error reply for `error`; the message of a `CommandError` already has its code."""
+    if isinstance(error, NoRoomError):
+        return NO_ROOM
     text = f"{error.code} {error}" if isinstance(error, ValuesError) else str(error)
     return ErrorReply(text, limit=error.limit)
 

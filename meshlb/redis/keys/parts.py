@@ -52,6 +52,8 @@ from meshlb.redis.keys.stream import ChunkName, Entry, EntryStream, NewChunks, O
 from meshlb.redis.keys.stream_sizes import StreamSizes
 from meshlb.redis.keys.stream_survey import survey_streams
 from meshlb.redis.keys.sweeper import Sweeper
+from meshlb.redis.protocol.replies import VALUE_OVERHEAD_BYTES, reply_size_bytes
+from meshlb.redis.reply_budget import ReplyAccount
 from meshlb.redis.time_slices import TaskPace, for_each_concurrently
 from meshlb.redis.transactions.snapshot import TransactionSnapshot
 
@@ -59,7 +61,7 @@ CONCURRENT_PARTS: Final = 32
 """The number of parts that are read or stored concurrently for one command."""
 
 CACHED_PARTS_MAX: Final = 2_048
-"""The most parts in the cache, which makes about 32 MiB of elements."""
+"""The most parts in the cache, which makes about 32 MiB of elements; see `_cache_weight`."""
 
 CACHED_PART_BYTES: Final = 16 << 10
 """The approximate size of one part in the cache."""
@@ -91,6 +93,16 @@ LOADED_ELEMENTS_MAX: Final = 16_384
 """The most loaded elements in a cached document. Beyond it, the key is decoded again."""
 
 
+def _content_bytes(content: PartContent) -> int:
+    """Return the size of the strings in a part, plus a little for the nesting of a chunk."""
+    return reply_size_bytes(content) - 2 * VALUE_OVERHEAD_BYTES * len(content)
+
+
+def _cache_weight(content: PartContent) -> int:
+    """Return for how many usual parts this one counts; a single element may have 1 MiB."""
+    return max(1, _content_bytes(content) // CACHED_PART_BYTES)
+
+
 class PartCache:
     """A node's cache of parts, of the orders of sorted sets, and of decoded keys that have parts.
 
@@ -100,7 +112,7 @@ class PartCache:
 
     def __init__(self) -> None:
         self.contents = RecentCache[bytes, PartContent](
-            CACHED_PARTS_MAX, unit_bytes=CACHED_PART_BYTES, unused_s=UNUSED_S
+            CACHED_PARTS_MAX, _cache_weight, unit_bytes=CACHED_PART_BYTES, unused_s=UNUSED_S
         )
         self._rankings: OrderedDict[bytes, Ranking] = OrderedDict()
         """The order of each sorted set, by its key; the least recently used one comes first."""
@@ -252,8 +264,13 @@ class Parts:
         """Return the content of a part if it is in memory."""
         return self.cache.contents.get(name)
 
-    async def fetch(self, owner: bytes, names: Collection[bytes]) -> dict[bytes, PartContent]:
-        """Return the contents of parts by their names; parts that were removed are left out."""
+    async def fetch(
+        self, owner: bytes, names: Collection[bytes], account: ReplyAccount | None = None
+    ) -> dict[bytes, PartContent]:
+        """Return the contents of parts by their names; parts that were removed are left out.
+
+        `account` is charged with those that are not cached.
+        """
         in_memory = {name: self.find(name) for name in names}
         found = {name: content for name, content in in_memory.items() if content is not None}
 
@@ -266,6 +283,8 @@ class Parts:
             if content is not None:
                 found[name] = content
                 self.cache.contents.put(name, content)
+                if account is not None:
+                    account.charge(_content_bytes(content))
 
         missing = [name for name in names if name not in found]
         await for_each_concurrently(missing, fetch_one, at_a_time=CONCURRENT_PARTS)

@@ -1,14 +1,14 @@
 """The replies of commands as Python values, and their encoding in RESP2 and RESP3."""
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from itertools import islice
-from typing import Final, Self
+from itertools import chain, islice
+from typing import Any, Final, NamedTuple, Self
 
 from meshlb.errors import RedisLimit
 from meshlb.records import dataclass
 from meshlb.redis.protocol import resp
 from meshlb.redis.protocol.resp import RESP2, ReplyDialect
-from meshlb.redis.time_slices import TaskPace, in_batches
+from meshlb.redis.time_slices import STEPS_PER_SLICE, TaskPace, in_batches
 
 
 class StatusReply(str):
@@ -100,17 +100,60 @@ PARTS_AT_ONCE_MAX: Final = 64
 A piece may hold hundreds of an array's strings, so this allows for thousands of short strings.
 """
 
+PIECE_BYTES: Final = 64 * 1024
+"""The most bytes of strings that are copied into one piece; a longer string is a piece itself."""
+
+SHORT_REPLY_BYTES: Final = 256 * 1024
+"""The size up to which a list or map is encoded in advance; a longer one becomes a `LongReply`."""
+
 VALUE_OVERHEAD_BYTES: Final = 16
 """The approximate size of a value in an encoded reply, in addition to its bytes."""
 
 
+class LongReply(NamedTuple):
+    """A reply that is encoded piece by piece while the client reads it, and so is never copied."""
+
+    pieces: Iterator[bytes]
+    size_bytes: int
+    """The result of `reply_size_bytes`."""
+
+
 def reply_size_bytes(reply: Reply) -> int:
-    """Estimate the encoded size of a script's reply, which consists of strings and lists."""
-    if isinstance(reply, CaughtLimitReply):
-        return reply_size_bytes(reply.reply)
-    if isinstance(reply, list):
-        return VALUE_OVERHEAD_BYTES + sum(map(reply_size_bytes, reply))
-    return VALUE_OVERHEAD_BYTES + (len(reply) if isinstance(reply, (bytes, str)) else 0)
+    """Estimate the encoded size of `reply`, without encoding it."""
+    return sum(reply_sizes(reply))
+
+
+def reply_sizes(reply: Reply) -> Iterator[int]:
+    """Yield numbers that add up to `reply_size_bytes`, each of which is quick to compute."""
+    if type(reply) is bytes:
+        yield VALUE_OVERHEAD_BYTES + len(reply)
+    elif type(reply) is int or reply is None or reply is OK:
+        yield VALUE_OVERHEAD_BYTES
+    else:
+        yield from _sizes_of(iter((reply,)))
+
+
+def _sizes_of(values: Iterator[Any]) -> Iterator[int]:
+    """Yield the sizes of batches of `values`, and of all that is nested in them."""
+    while batch := [*islice(values, STEPS_PER_SLICE)]:
+        size_bytes = VALUE_OVERHEAD_BYTES * len(batch)
+        nested: list[Any] = []
+        kinds = {*map(type, batch)}
+        for kind in kinds:
+            alike: list[Any] = (
+                batch if len(kinds) == 1 else [it for it in batch if type(it) is kind]
+            )
+            if issubclass(kind, (bytes, str)):
+                size_bytes += sum(map(len, alike))
+            elif issubclass(kind, (list, tuple)):
+                nested += alike
+            elif issubclass(kind, dict):
+                nested += [*alike, *map(dict.values, alike)]
+            elif kind is CaughtLimitReply:
+                nested.append([it.reply for it in alike])
+        yield size_bytes
+        if nested:
+            yield from _sizes_of(chain.from_iterable(nested))
 
 
 def encode_if_short(reply: Reply, dialect: ReplyDialect) -> bytes | None:
@@ -122,21 +165,39 @@ def encode_if_short(reply: Reply, dialect: ReplyDialect) -> bytes | None:
         return resp.integer(reply)
     if reply is OK:
         return b"+OK\r\n"
-    parts = [*islice(_encoded_parts(reply, dialect), PARTS_AT_ONCE_MAX + 1)]
-    return b"".join(parts) if len(parts) <= PARTS_AT_ONCE_MAX else None
+    parts: list[bytes] = []
+    size_bytes = 0
+    for part in _encoded_parts(reply, dialect):
+        parts.append(part)
+        size_bytes += len(part)
+        if len(parts) > PARTS_AT_ONCE_MAX or size_bytes > SHORT_REPLY_BYTES:
+            return None
+    return b"".join(parts)
 
 
-async def encode_reply(reply: Reply, dialect: ReplyDialect) -> bytes:
-    """Encode `reply`; if it is long, let other tasks run in between."""
+async def encode_reply(reply: Reply, dialect: ReplyDialect) -> bytes | LongReply:
+    """Encode `reply`, or only its beginning if it is long; let other tasks run in between."""
     encoded = encode_if_short(reply, dialect)
     if encoded is not None:
         return encoded
+    pieces = _encoded_parts(reply, dialect)
     parts: list[bytes] = []
+    size_bytes = 0
     pace = TaskPace()
-    for part in _encoded_parts(reply, dialect):
+    for part in pieces:
         parts.append(part)
+        size_bytes += len(part)
+        if size_bytes > SHORT_REPLY_BYTES:
+            break
         await pace.yield_if_due()
-    return b"".join(parts)
+    else:
+        return b"".join(parts)
+
+    size_bytes = 0
+    for batch_bytes in reply_sizes(reply):
+        size_bytes += batch_bytes
+        await pace.yield_if_due()
+    return LongReply(chain(parts, pieces), size_bytes)
 
 
 def _encoded_parts(reply: Reply, dialect: ReplyDialect) -> Iterator[bytes]:
@@ -146,6 +207,8 @@ def _encoded_parts(reply: Reply, dialect: ReplyDialect) -> Iterator[bytes]:
             yield dialect.null
         case EncodedReply():
             yield reply
+        case bytes() if len(reply) > PIECE_BYTES:
+            yield from (b"$%d\r\n" % len(reply), reply, b"\r\n")
         case bytes():
             yield resp.bulk(reply)
         case int():
@@ -172,8 +235,9 @@ def _encoded_parts(reply: Reply, dialect: ReplyDialect) -> Iterator[bytes]:
             type_byte = b"~" if isinstance(reply, SetReply) and dialect is not RESP2 else b"*"
             yield b"%b%d\r\n" % (type_byte, len(reply))
             for batch in in_batches(reply):
-                if all(type(item) is bytes for item in batch):
-                    yield b"".join(map(resp.bulk, batch))  # type: ignore[arg-type]  # all are bytes
+                strings = [item for item in batch if type(item) is bytes]
+                if len(strings) == len(batch) and sum(map(len, strings)) <= PIECE_BYTES:
+                    yield b"".join(map(resp.bulk, strings))
                 else:
                     for item in batch:
                         yield from _encoded_parts(item, dialect)

@@ -21,7 +21,7 @@ import socket
 import struct
 import sys
 import time
-from collections.abc import Callable, Generator, Mapping, Sequence
+from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
@@ -36,11 +36,19 @@ from meshlb.files.kept_program import child_python
 from meshlb.logs.throttle import LogThrottle
 from meshlb.net.containment import keep_running
 from meshlb.redis.keys.changes import CommandError
-from meshlb.redis.protocol.replies import CaughtLimitReply, ErrorReply, MapReply, Reply, StatusReply
+from meshlb.redis.protocol.replies import (
+    CaughtLimitReply,
+    ErrorReply,
+    MapReply,
+    Reply,
+    StatusReply,
+    reply_size_bytes,
+    reply_sizes,
+)
 from meshlb.redis.protocol.resp import number_text
 from meshlb.redis.scripts.library import Script
-from meshlb.redis.scripts.limits import OUT_OF_MEMORY_EXIT_CODE
-from meshlb.redis.time_slices import ExternalWait
+from meshlb.redis.scripts.limits import MEMORY_BYTES_MAX, OUT_OF_MEMORY_EXIT_CODE
+from meshlb.redis.time_slices import ExternalWait, in_batches
 
 PROCESSES_MAX: Final = 4
 """The most scripts that run at the same time; others wait. A process takes some 15 MB."""
@@ -78,7 +86,7 @@ DEATH_LOG_INTERVAL_S: Final = 10.0
 RECV_BYTES: Final = 64 * 1024
 
 LONG_MESSAGE_BYTES: Final = 1024 * 1024
-"""A longer reply is sent to a script's process in pieces, between which other tasks run."""
+"""A longer reply is packed and sent to a script's process in pieces; other tasks run between."""
 
 _LIMITS_BY_EXIT_CODE: Final[Mapping[int, RedisLimit]] = {
     -signal.SIGPROF: RedisLimit.SCRIPT_CPU,
@@ -300,22 +308,19 @@ class _Process:
         except OSError as error:
             raise _EndedError from error
 
-    def send_in_pieces(self, message: Any) -> Generator[ExternalWait]:
-        """Send a message like `send`; if it is long, yield a wait before each piece."""
-        packed = self._pack(message)
-        try:
-            if len(packed) <= LONG_MESSAGE_BYTES:
-                self._sock.sendall(packed)
-                return
-            self._pack = msgpack.Packer(unicode_errors="replace").pack  # Free its grown buffer.
-            unsent = memoryview(packed)
+    def send_long_reply(self, reply: Any) -> Generator[ExternalWait]:
+        """Send the message `[reply]` in pieces, and yield a wait before each write."""
+        self._is_within_message = True
+        for piece in _packed_pieces([reply]):
+            unsent = memoryview(piece)
             while unsent:
                 yield _Writable(self._sock)
-                with suppress(BlockingIOError):
-                    unsent = unsent[self._sock.send(unsent, socket.MSG_DONTWAIT) :]
-                self._is_within_message = bool(unsent)
-        except OSError as error:
-            raise _EndedError from error
+                try:
+                    with suppress(BlockingIOError):
+                        unsent = unsent[self._sock.send(unsent, socket.MSG_DONTWAIT) :]
+                except OSError as error:
+                    raise _EndedError from error
+        self._is_within_message = False
 
     def receive(self) -> Any:
         """Return the next message, or `_NO_MESSAGE` if it does not arrive within `SCRIPT_SLICE_S`.
@@ -440,8 +445,10 @@ class _Conversation:
                 if message:
                     yield from self._execute_deferred(message)
                 reply = None if request is None else self._execute(request)
-                for writable in process.send_in_pieces([reply]):
-                    yield from self._pause(writable)
+                if type(reply) in (bytes, int) or reply is None:
+                    process.send([reply])
+                else:
+                    yield from self._send_reply(reply)
                 if time.perf_counter() > self._slice_started_at + SCRIPT_SLICE_S:
                     yield from self._pause(None)
 
@@ -452,8 +459,25 @@ class _Conversation:
             _BUDGET.spend(time.perf_counter() - self._slice_started_at)
         return message
 
-    def _execute(self, words: list[bytes]) -> Any:
-        """Execute a command, and return its reply or error in the form for the process."""
+    def _send_reply(self, reply: Reply) -> Pausable[None]:
+        """Send a command's reply; end the script instead if that cannot fit into Lua's memory."""
+        size_bytes = 0
+        for batch_bytes in reply_sizes(reply):
+            size_bytes += batch_bytes
+            if size_bytes > MEMORY_BYTES_MAX:
+                raise UncaughtError(
+                    f"a script may use at most {MEMORY_BYTES_MAX:,} bytes of memory, and the reply"
+                    " to one of its commands is larger; ask for less at a time",
+                    limit=RedisLimit.SCRIPT_MEMORY,
+                )
+        if size_bytes <= LONG_MESSAGE_BYTES:
+            self._process.send([_to_plain_reply(reply)])
+            return
+        for writable in self._process.send_long_reply(_to_plain_reply(reply)):
+            yield from self._pause(writable)
+
+    def _execute(self, words: list[bytes]) -> Reply:
+        """Execute a command, and return its reply or error."""
         try:
             reply = self._call(words)
         except UncaughtError:
@@ -462,7 +486,7 @@ class _Conversation:
             reply = ErrorReply(error, limit=error.limit)
         if isinstance(reply, ErrorReply):
             self._caught_limit = reply.limit or self._caught_limit
-        return reply if type(reply) in (bytes, int) else _to_plain_reply(reply)
+        return reply
 
     def _execute_deferred(self, commands: Sequence[list[bytes]]) -> Pausable[None]:
         """Execute commands whose replies the script does not need; raise the first error."""
@@ -601,6 +625,32 @@ class _ProcessPool:
 
 _PROCESSES: Final = _ProcessPool()
 atexit.register(_PROCESSES.disconnect)
+
+
+def _packed_pieces(message: Any) -> Iterator[bytes]:
+    """Yield `message` in MessagePack, in pieces of about `LONG_MESSAGE_BYTES`."""
+    packer = msgpack.Packer(unicode_errors="replace")
+
+    def parts_of(value: Any) -> Iterator[bytes]:
+        if not isinstance(value, list):
+            yield packer.pack(value)
+            return
+        yield packer.pack_array_header(len(value))
+        for batch in in_batches(value):
+            is_flat = list not in map(type, batch)
+            if is_flat and reply_size_bytes(batch) <= LONG_MESSAGE_BYTES:
+                yield b"".join(map(packer.pack, batch))
+            else:
+                for item in batch:
+                    yield from parts_of(item)
+
+    piece = bytearray()
+    for part in parts_of(message):
+        piece += part
+        if len(piece) >= LONG_MESSAGE_BYTES:
+            yield bytes(piece)
+            piece.clear()
+    yield bytes(piece)
 
 
 def _to_plain_reply(reply: Reply) -> Any:

@@ -12,6 +12,7 @@ content to its new content and a reply. A command that needs a transaction has t
 import random
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import AsyncExitStack
+from functools import partial
 from itertools import groupby
 from typing import Final, cast
 
@@ -32,6 +33,7 @@ from meshlb.redis.keys.changes import (
 )
 from meshlb.redis.keys.keyspace import Keyspace, error_reply, plan_reply
 from meshlb.redis.protocol.replies import Reply
+from meshlb.redis.reply_budget import ReplyCounter, ReplyRefusedError, ReplyTooLargeError
 from meshlb.redis.time_slices import TaskPace
 from meshlb.redis.transactions.point_in_time import SIZE_LIMITS
 from meshlb.redis.transactions.snapshot import HELD_LOCKS_MAX
@@ -52,8 +54,7 @@ FIRST_BACKOFF_S: Final = 0.001
 COMBINED_BYTES_MAX: Final = 16 * 1024 * 1024
 """The most bytes in the values of combined requests; a value counts once for each request on it.
 
-The reply to each request may contain the whole value. Beyond the limit, the requests are not
-combined, so that each waits until the client has read the earlier replies.
+Each request may go through the whole value. Beyond the limit, the requests are not combined.
 """
 
 COMBINED_TRANSACTIONS_MAX: Final = 32
@@ -160,13 +161,17 @@ async def execute_pipelined(
 
     Nobody sees the effect of a plan without the effects of those before it. Plans on different keys
     are combined into one atomic change. If that is impossible, each plan waits for those before it,
-    and for `send_replies` to take their replies.
+    and for `send_replies` to take their replies. Plans whose replies are too large together run in
+    smaller groups.
     """
     # If any plan needs a transaction, the others run within transactions too.
     if any(plan.steps[0].change is require_transaction for plan in plans):
         for start in range(0, len(plans), COMBINED_TRANSACTIONS_MAX):
             batch = plans[start : start + COMBINED_TRANSACTIONS_MAX]
-            await _execute_as_transactions(keyspace, batch, send_replies)
+            if len(batch) == 1 or not await _try_together(
+                _as_transaction, keyspace, batch, send_replies
+            ):
+                await _execute_one_by_one(keyspace, batch, send_replies)
         return
 
     if all(plan.may_run_concurrently for plan in plans):
@@ -174,18 +179,48 @@ async def execute_pipelined(
         return
 
     same_key_runs = [[*run] for _, run in groupby(plans, lambda plan: plan.steps[0].key)]
-    if len(same_key_runs) > 1:
-        try:
-            await send_replies(await _execute_combined(keyspace, plans))
-            return
-        except (CommandError, ValuesError) as error:
-            if _may_take_effect(error):
-                await send_replies([error_reply(error)] * len(plans))
-                return
-            # For example, the keys hold too much, or others keep changing them. Execute the plans
-            # separately, so that each gets its own reply.
+    if len(same_key_runs) > 1 and await _try_together(
+        _execute_combined, keyspace, plans, send_replies
+    ):
+        return
     for run in same_key_runs:
-        await _execute_on_one_key(keyspace, run, send_replies)
+        if len(run) == 1 or not await _try_together(_as_one_change, keyspace, run, send_replies):
+            await _execute_one_by_one(keyspace, run, send_replies)
+
+
+async def _try_together(
+    execute: Callable[[Keyspace, Sequence[CommandPlan]], Awaitable[list[Reply]]],
+    keyspace: Keyspace,
+    plans: Sequence[CommandPlan],
+    send_replies: SendReplies,
+) -> bool:
+    """Run several `plans` with `execute`, or in halves if their replies are too large together.
+
+    Returns:
+        Whether their replies were sent; if the outcome is unknown, all get that error. Otherwise
+        nothing was done, for example because the keys hold too much, or others keep changing them.
+        The plans then have to run separately, so that each gets its own reply.
+    """
+    replies: list[Reply] | None
+    try:
+        replies = await execute(keyspace, plans)
+    except ReplyTooLargeError:
+        replies = None  # The exception refers to the replies so far, so do not wait within here.
+    except (CommandError, ValuesError) as error:
+        # On one key, any other refusal would meet each of the plans again.
+        is_final = execute is _as_one_change and not may_succeed_separately(error)
+        if not (is_final or _may_take_effect(error)):
+            return False
+        replies = [error_reply(error)] * len(plans)
+
+    if replies is not None:
+        await send_replies(replies)
+        return True
+    keyspace.account.release()
+    half = len(plans) // 2
+    await execute_pipelined(keyspace, plans[:half], send_replies)
+    await execute_pipelined(keyspace, plans[half:], send_replies)
+    return True
 
 
 async def _read_in_order(
@@ -210,15 +245,24 @@ async def _read_in_order(
         await _read_in_order(keyspace, plans[half:], send_replies)
         return
 
-    replies = await _read_snapshot(keyspace, snapshot, plans)
+    replies, is_cut_by_size = await _read_snapshot(keyspace, snapshot, plans)
+    del snapshot  # Do not keep its values while the client reads.
+    answered_count = len(replies)
     await send_replies(replies)
-    await _execute_one_by_one(keyspace, plans[len(replies) :], send_replies)
+    del replies
+    group_size = max(1, answered_count) if is_cut_by_size else 1
+    for start in range(answered_count, len(plans), group_size):
+        await _read_in_order(keyspace, plans[start : start + group_size], send_replies)
 
 
 async def _read_snapshot(
     keyspace: Keyspace, snapshot: Keyspace, plans: Sequence[CommandPlan]
-) -> list[Reply]:
-    """Execute `plans` on `snapshot`, up to the first one that has to load parts or takes long."""
+) -> tuple[list[Reply], bool]:
+    """Execute `plans` on `snapshot`, up to the first one that has to load parts or takes long.
+
+    Return their replies, and whether it has stopped earlier because these were large enough.
+    """
+    counter = ReplyCounter(is_pipeline=True)
     replies: list[Reply] = []
     answers: list[KeyOutcome | NeedsTask | Exception] = []
     pace = TaskPace()
@@ -234,8 +278,11 @@ async def _read_snapshot(
             replies.append(plan_reply(plan, [answer.reply]))
             if answer.events:
                 keyspace.publish_events(step.key, answer.events)
-        await pace.yield_if_due()
-    return replies
+        try:
+            await counter.add_in_slices(replies[-1], pace)
+        except ReplyTooLargeError:
+            return replies, True
+    return replies, False
 
 
 def _may_take_effect(error: CommandError | ValuesError) -> bool:
@@ -246,27 +293,7 @@ def _may_take_effect(error: CommandError | ValuesError) -> bool:
 def may_succeed_separately(outcome: object) -> bool:
     """Return whether a combined change was refused for a reason that may concern only a part."""
     is_too_large = isinstance(outcome, ValuesError) and outcome.limit in SIZE_LIMITS
-    return is_too_large or isinstance(outcome, CommandError)
-
-
-async def _execute_as_transactions(
-    keyspace: Keyspace, plans: Sequence[CommandPlan], send_replies: SendReplies
-) -> None:
-    """Run `plans` as one transaction; if that fails, run each as if it had come alone.
-
-    If the outcome is unknown, none is run again: all get that error.
-    """
-    if len(plans) == 1:
-        await _execute_one_by_one(keyspace, plans, send_replies)
-        return
-    try:
-        replies = await _as_transaction(keyspace, plans)
-    except (CommandError, ValuesError) as error:
-        if not _may_take_effect(error):
-            await _execute_one_by_one(keyspace, plans, send_replies)
-            return
-        replies = [error_reply(error)] * len(plans)
-    await send_replies(replies)
+    return is_too_large or isinstance(outcome, (CommandError, ReplyRefusedError))
 
 
 async def _as_transaction(
@@ -276,7 +303,13 @@ async def _as_transaction(
     named_keys = {(keyspace.number, key) for plan in plans for key in plan.keys}
 
     async def work(snapshot: Keyspace) -> list[Reply]:
-        return [await _execute_in_transaction(snapshot, plan) for plan in plans]
+        counter = ReplyCounter(is_pipeline=len(plans) > 1)
+        pace = TaskPace()
+        replies: list[Reply] = []
+        for plan in plans:
+            replies.append(await _execute_in_transaction(snapshot, plan))
+            await counter.add_in_slices(replies[-1], pace)
+        return replies
 
     return await run_transaction(keyspace, work, named_keys, has_lost_slowly=has_lost_slowly)
 
@@ -327,11 +360,12 @@ async def _execute_single_key_script(snapshot: Keyspace, plan: CommandPlan) -> R
 
 
 async def execute_without_snapshot(
-    keyspace: Keyspace, plans: Sequence[CommandPlan]
+    keyspace: Keyspace, plans: Sequence[CommandPlan], *, is_pipeline: bool = False
 ) -> list[Reply] | None:
     """Execute `plans` with one step each atomically, without reading a snapshot first.
 
-    Each key is read and locked in a single change; see `Commits.change_atomically`.
+    Each key is read and locked in a single change; see `Commits.change_atomically`. `is_pipeline`
+    says that the plans could also run separately.
 
     Returns:
         Their replies, including errors. None if nothing was done, because the plans need a full
@@ -346,8 +380,13 @@ async def execute_without_snapshot(
         only_renews = all(plan.is_renewal for plan in writes)
         if not writes or (only_renews and not keyspace.seems_to_exist(key)):
             return None  # The key is only read, and locking it would be a write.
-    changes = {key: _combined_change(plans, indexes) for key, indexes in by_key.items()}
-    replies_by_key = await keyspace.change_atomically(changes, read_bytes_max=COMBINED_BYTES_MAX)
+    changes = {
+        key: _combined_change(plans, indexes, is_pipeline=is_pipeline)
+        for key, indexes in by_key.items()
+    }
+    replies_by_key = await keyspace.change_atomically(
+        changes, read_bytes_max=COMBINED_BYTES_MAX, counter=ReplyCounter(is_pipeline=is_pipeline)
+    )
     if replies_by_key is None:
         return None
     return _replies_in_order(plans, zip(by_key.values(), replies_by_key, strict=True))
@@ -361,8 +400,12 @@ def _indexes_by_key(plans: Sequence[CommandPlan]) -> dict[bytes, list[int]]:
     return by_key
 
 
-def _combined_change(plans: Sequence[CommandPlan], indexes: Sequence[int]) -> CombinedChange:
-    return CombinedChange([plans[index].steps[0].change for index in indexes])
+def _combined_change(
+    plans: Sequence[CommandPlan], indexes: Sequence[int], *, is_pipeline: bool
+) -> CombinedChange:
+    return CombinedChange(
+        [plans[index].steps[0].change for index in indexes], is_pipeline=is_pipeline
+    )
 
 
 def _replies_in_order(
@@ -386,7 +429,7 @@ async def _execute_combined(keyspace: Keyspace, plans: Sequence[CommandPlan]) ->
         CommandError: the keys hold more than `COMBINED_BYTES_MAX`.
         ValuesError: nothing was done, or the outcome is unknown (the error says so).
     """
-    direct_replies = await execute_without_snapshot(keyspace, plans)
+    direct_replies = await execute_without_snapshot(keyspace, plans, is_pipeline=True)
     if direct_replies is not None:
         return direct_replies
     by_key = _indexes_by_key(plans)
@@ -402,43 +445,32 @@ async def _execute_combined(keyspace: Keyspace, plans: Sequence[CommandPlan]) ->
                 raise CommandError("ERR these keys are too large to be changed at once")
 
         replies_by_key: list[tuple[list[int], list[Reply]]] = []
+        counter = ReplyCounter(is_pipeline=True)
         pace = TaskPace()
         for key, indexes in by_key.items():
-            replies = await snapshot.change(key, _combined_change(plans, indexes))
-            snapshot.count_script_output(replies)  # Any of the plans may be a script.
+            replies = await snapshot.change(key, _combined_change(plans, indexes, is_pipeline=True))
             replies_by_key.append((indexes, cast("list[Reply]", replies)))
-            await pace.yield_if_due()
+            await counter.add_in_slices(replies, pace)
         return _replies_in_order(plans, replies_by_key)
 
     return await run_transaction(keyspace, work, attempts_max=COMBINED_ATTEMPTS_MAX)
 
 
-async def _execute_on_one_key(
-    keyspace: Keyspace, plans: Sequence[CommandPlan], send_replies: SendReplies
-) -> None:
-    """Execute `plans`, which all concern the same key: as one change, or else one by one."""
-    if len(plans) > 1 and (replies := await _as_one_change(keyspace, plans)) is not None:
-        await send_replies(replies)
-        return
-    await _execute_one_by_one(keyspace, plans, send_replies)
-
-
 async def _execute_one_by_one(
     keyspace: Keyspace, plans: Sequence[CommandPlan], send_replies: SendReplies
 ) -> None:
-    for plan in plans:
+    async def execute_one(plan: CommandPlan) -> Reply:
         try:
-            reply = await execute_plan(keyspace, plan)
+            return await execute_plan(keyspace, plan)
         except (CommandError, ValuesError) as error:
-            reply = error_reply(error)
-        await send_replies([reply])
+            return error_reply(error)
+
+    for plan in plans:
+        await send_replies([await keyspace.account.run_with_room(partial(execute_one, plan))])
 
 
-async def _as_one_change(keyspace: Keyspace, plans: Sequence[CommandPlan]) -> list[Reply] | None:
-    """Execute `plans` as one change of their key; return the replies, or None if it is refused."""
-    combined = CombinedChange([plan.steps[0].change for plan in plans])
-    try:
-        replies = cast("list[Reply]", await keyspace.change(plans[0].steps[0].key, combined))
-        return [plan_reply(plan, [reply]) for plan, reply in zip(plans, replies, strict=True)]
-    except (CommandError, ValuesError) as error:
-        return None if may_succeed_separately(error) else [error_reply(error)] * len(plans)
+async def _as_one_change(keyspace: Keyspace, plans: Sequence[CommandPlan]) -> list[Reply]:
+    """Execute `plans` as one change of their key, and return the replies."""
+    combined = CombinedChange([plan.steps[0].change for plan in plans], is_pipeline=True)
+    replies = cast("list[Reply]", await keyspace.change(plans[0].steps[0].key, combined))
+    return [plan_reply(plan, [reply]) for plan, reply in zip(plans, replies, strict=True)]

@@ -298,6 +298,11 @@ class Commits(ValueLayer[SharedValues]):
         plain = (it for it in self._values.peek(key) if not it.data.startswith(_INTENT_PREFIX))
         return next(plain, None)
 
+    def peek_commit_ids(self, keys: Sequence[bytes]) -> dict[bytes, bytes]:
+        """Return the commit's id for those `keys` whose record at this node is a write intent."""
+        intents = self._values.peek_marked(keys, _INTENT_PREFIX)
+        return {key: _unpack_intent(stored).commit_id for key, stored in intents.items()}
+
     async def peek_with_peers(self, key: bytes) -> Sequence[Value] | None:
         """Return the values on which a connected voter may build, with both of a write intent."""
         stored = await self._values.peek_with_peers(key)

@@ -39,6 +39,9 @@ They do so after `UNDECIDED_S_MAX`. A larger batch may never be quick enough, an
 LEASED_KEYS_MAX: Final = 512
 """The most keys of a batch for which leases are used; no other task runs while they are read."""
 
+LEASED_BYTES_MAX: Final = 4 * 1024 * 1024
+"""The size of a batch's leased values beyond which the others are read like any value."""
+
 CHECKS_MAX: Final = 3
 """How often a reader finds changed keys before it locks them, which makes other clients wait."""
 
@@ -52,6 +55,9 @@ SIZE_LIMITS: Final = frozenset({RedisLimit.VALUE, RedisLimit.ATOMIC_VALUE, Redis
 """The limits on the size of values. A lock may exceed them, as it holds its key's value."""
 
 type ValuesByKey = dict[bytes, Value | None]
+
+type CountValue = Callable[[bytes, Value], None]
+"""Counts the value that was read for a key; raises a `ValuesError` to stop the reading."""
 
 
 async def in_atomic_batches(
@@ -104,7 +110,7 @@ def _divide_by_size(keys: Sequence[bytes], sizes: Mapping[bytes, int]) -> list[S
 
 
 async def read_at_one_moment(
-    commits: Commits, queue: TransactionQueue, keys: Sequence[bytes]
+    commits: Commits, queue: TransactionQueue, keys: Sequence[bytes], count_value: CountValue
 ) -> ValuesByKey:
     """Return the values of the distinct stored `keys`, however often others change them.
 
@@ -115,7 +121,7 @@ async def read_at_one_moment(
     sizes: dict[bytes, int] = {}
 
     async def read_batch(batch: Sequence[bytes]) -> bool:
-        reader = BatchReader(commits, batch)
+        reader = BatchReader(commits, batch, count_value)
         values = await reader.without_locks(CHECKS_MAX)
         if values is None:
             values = await reader.with_locks(queue, sizes)
@@ -129,8 +135,9 @@ async def read_at_one_moment(
 class BatchReader:
     """Reads distinct stored keys as they were at one moment."""
 
-    def __init__(self, commits: Commits, keys: Sequence[bytes]) -> None:
+    def __init__(self, commits: Commits, keys: Sequence[bytes], count_value: CountValue) -> None:
         self._commits = commits
+        self._count_value = count_value
         self._keys = keys
         self._fetched: dict[bytes, VersionedAnswer[Value | None]] = {}
         self._changed: list[bytes] = []
@@ -138,7 +145,9 @@ class BatchReader:
 
     async def _fetch(self, keys: Collection[bytes]) -> None:
         async def fetch_one(key: bytes) -> None:
-            self._fetched[key] = await self._commits.fetch(key)
+            fetched = self._fetched[key] = await self._commits.fetch(key)
+            if fetched.answer is not None:
+                self._count_value(key, fetched.answer)
 
         await for_each_concurrently(keys, fetch_one, at_a_time=CONCURRENT_READS_MAX)
 
@@ -152,14 +161,18 @@ class BatchReader:
         while True:
             # This is the moment: all earlier reads have ended, and their check has not begun.
             leased: ValuesByKey = {}
+            leased_bytes = 0
             unknown: list[bytes] = []
             for key in self._keys:
                 if key not in self._fetched:
-                    value = self._commits.read_locally(key) if uses_leases else None
+                    uses_lease = uses_leases and leased_bytes <= LEASED_BYTES_MAX
+                    value = self._commits.read_locally(key) if uses_lease else None
                     if value is None:
                         unknown.append(key)
                     else:
                         leased[key] = value
+                        leased_bytes += len(value.data)
+                        self._count_value(key, value)
 
             if not unknown and len(self._keys) > 1:  # A single read is atomic without a check.
                 unknown = self._changed = await self._commits.changed_keys(self._fetched)

@@ -17,6 +17,7 @@ from typing import Any, Final, NamedTuple, Self
 import trio
 
 from meshlb.core.consensus.ballots import ZERO
+from meshlb.core.consensus.upkeep import FORGET_AFTER_S
 from meshlb.core.consensus.value import (
     IS_CLIENT_WAITING,
     Ballot,
@@ -32,6 +33,7 @@ from meshlb.net.containment import keep_running
 from meshlb.redis.keys.value_layer import ValueLayer
 from meshlb.redis.protocol.replies import Reply, reply_size_bytes
 from meshlb.redis.pubsub.payloads import Publication
+from meshlb.redis.reply_budget import ReplyAccount
 from meshlb.redis.scripts.limits import OUTPUT_BYTES_MAX
 from meshlb.redis.time_slices import for_each_concurrently
 from meshlb.redis.transactions.multi_key_commit import (
@@ -70,22 +72,29 @@ class KeyVersion(NamedTuple):
     Attributes:
         version: the Paxos ballot of the key's last change. A deleted key has one too.
         exists: whether the key had a value.
+        checked_at: a monotonic time at which, or after which, the key had this version.
     """
 
     version: Ballot | None
     exists: bool
+    checked_at: float
 
     @classmethod
-    def of(cls, fetched: VersionedAnswer[Value | None]) -> Self:
+    def of(cls, fetched: VersionedAnswer[Value | None], checked_at: float) -> Self:
         """Return the version of a value that was read."""
-        return cls(fetched.version, fetched.answer is not None)
+        return cls(fetched.version, fetched.answer is not None, checked_at)
 
     def is_unchanged_since(self, before: KeyVersion) -> bool:
-        """Return whether the key is unchanged since `before`, as far as the cluster remembers."""
-        # Once its tombstone (the record of the deletion) is removed, a deleted key has the zero
-        # ballot, which matches any earlier absence of the key.
-        is_forgotten = self.version == ZERO and not before.exists
-        return is_forgotten or self == before
+        """Return whether the key, which was just read, is certainly unchanged since `before`."""
+        if before.exists or self.version != ZERO:
+            return (self.version, self.exists) == (before.version, before.exists)
+        # A deleted key has the zero ballot once its tombstone (the record of the deletion) is
+        # removed. So that ballot only shows that the key has not been set and deleted recently.
+        return trio.current_time() < before.checked_at + FORGET_AFTER_S
+
+
+CHANGED: Final = KeyVersion(None, exists=True, checked_at=0.0)
+"""The version of a watched key that is known to have changed; no key ever has it."""
 
 
 class _LockRenewal:
@@ -165,8 +174,11 @@ class TransactionSnapshot(ValueLayer[Commits]):
         publications: the messages that subscribers get once the changes are committed.
     """
 
-    def __init__(self, values: Commits) -> None:
+    def __init__(self, values: Commits, account: ReplyAccount) -> None:
+        """Begin a transaction on `values`, whose reads are charged to `account`."""
         super().__init__(values)
+        self._account = account
+        self._began_at = trio.current_time()
         self._commit_id = os.urandom(16)
         self._deferred_changes: list[tuple[bytes, Change[Any]]] = []
         """The changes that `commit` still has to apply.
@@ -211,7 +223,8 @@ class TransactionSnapshot(ValueLayer[Commits]):
         outlives_client = self._reads_of_script == len(self.read_set)
         deferred = self._deferred_changes
         self._deferred_changes = []
-        await self.read([key for key, _ in deferred])
+        with self._account.exempt():
+            await self.read([key for key, _ in deferred])
         for key, change in deferred:
             self._apply_change(key, change)
 
@@ -360,6 +373,7 @@ class TransactionSnapshot(ValueLayer[Commits]):
 
         async def read_one(key: bytes) -> None:
             self.read_set[key] = await self._values.fetch(key)
+            self._account.charge(_size_of(self.read_set[key].answer))
 
         unread_keys = [key for key in dict.fromkeys(keys) if key not in self.read_set]
         with nullcontext() if self._renewal is None else self._renewal.paused():
@@ -367,7 +381,7 @@ class TransactionSnapshot(ValueLayer[Commits]):
 
     def version_of(self, key: bytes) -> KeyVersion:
         """Return the version that a key had when the transaction read it."""
-        return KeyVersion.of(self.read_set[key])
+        return KeyVersion.of(self.read_set[key], self._began_at)
 
     def read_locally(self, key: bytes) -> Value | None:
         """Return the value that a key has now within the transaction, which must have read it."""

@@ -26,6 +26,7 @@ class Transaction:
         is_faulty: a command was refused while it was being queued, so EXEC will run none.
         calls: the commands that wait for EXEC, each a `Call` (a command with its arguments).
         watched: the keys that must not change before EXEC.
+        missing_check_count: how often those of them that are missing were read again.
         size_bytes: the size of `calls`, as it counts towards `QUEUED_BYTES_MAX`.
     """
 
@@ -33,6 +34,7 @@ class Transaction:
         self.is_open = self.is_faulty = False
         self.calls: list[Any] = []
         self.watched: WatchedKeys = {}
+        self.missing_check_count = 0
         self.size_bytes = 0
 
     @property

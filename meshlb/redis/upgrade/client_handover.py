@@ -10,11 +10,14 @@ import math
 from socket import socket
 from typing import Any, Final, NamedTuple
 
+import trio
+
 from meshlb.core.consensus.value import Ballot
 from meshlb.redis.clients.client import ClientState
 from meshlb.redis.clients.draining import DrainMode
 from meshlb.redis.commands.dispatch import COMMANDS, look_up_call
 from meshlb.redis.commands.running import Call
+from meshlb.redis.commands.transactions import keep_checking_missing_keys
 from meshlb.redis.protocol.resp import DIALECTS
 from meshlb.redis.pubsub.subscriptions import SubscribedName, SubscriptionKind
 from meshlb.redis.transactions.snapshot import KeyVersion
@@ -124,7 +127,7 @@ def state_of(client: ClientState, pending_input: bytes) -> dict[str, Any]:
         "faulty": transaction.is_faulty,
         "queued": [_COMMAND_WORDS[id(call.command)] + call.arguments for call in transaction.calls],
         "watched": [
-            (*database_and_key, *version)
+            (*database_and_key, version.version, version.exists)
             for database_and_key, version in transaction.watched.items()
         ],
     }
@@ -171,7 +174,10 @@ def _restore_transaction(client: ClientState, state: dict[str, Any]) -> None:
     transaction.is_faulty = state.get("faulty", False)
     # The ballot is the key's version in the cluster's consensus, as it was at the time of WATCH.
     for database, key, ballot, exists in state.get("watched", ()):
-        transaction.watched[database, key] = KeyVersion(ballot and Ballot(*ballot), exists)
+        transaction.watched[database, key] = KeyVersion(
+            ballot and Ballot(*ballot), exists, trio.current_time()
+        )
+    keep_checking_missing_keys(client)
     for request in state.get("queued", ()):
         if isinstance(call := look_up_call(client, request), Call):
             transaction.queue(call, call.arguments)

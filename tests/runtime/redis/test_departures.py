@@ -326,9 +326,17 @@ def test_all_state_of_a_client_is_either_passed_on_or_known_to_be_rebuilt() -> N
         "has_closed",
         "has_abandoned",
         "disconnect",
+        "is_checking_watched",
     }
     within_a_request = {"may_block", "is_leaving", "is_draining"}
     hub = Hub(NoLinks())
     client = ClientState(hub, number=1, password=None, send=lambda encoded: None)
     assert {*vars(client)} == passed_on | of_the_server | within_a_request
-    assert {*vars(Transaction())} == {"is_open", "is_faulty", "calls", "watched", "size_bytes"}
+    assert {*vars(Transaction())} == {
+        "is_open",
+        "is_faulty",
+        "calls",
+        "watched",
+        "missing_check_count",
+        "size_bytes",
+    }

@@ -1,13 +1,13 @@
 """What a simulated member keeps: flushed records and state survive a kill, others do not."""
 
 import sys
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from typing import NamedTuple
 
 import msgpack
 
 from meshlb.core.consensus.ballots import ZERO
-from meshlb.core.consensus.value import Ballot, Record
+from meshlb.core.consensus.value import Ballot, Record, Value
 from meshlb.errors import StoreError
 from meshlb.wire.values import is_past
 
@@ -167,6 +167,10 @@ class Commits:
             for key, (_, _, value, _) in self._disk.scan(after, sys.maxsize)
             if value and not is_past(value.expires_at_ms, now_ms) and (upto is None or key <= upto)
         ][:limit]
+
+    def marked_values(self, keys: Iterable[bytes], marker: bytes) -> dict[bytes, Value]:
+        values = {key: record.value for key in keys if (record := self._disk.get(key))}
+        return {key: it for key, it in values.items() if it and it.data.startswith(marker)}
 
     def begin_commit(self) -> Callable[[], StoreError | None] | None:
         group = self._disk.gathered()

@@ -4,13 +4,12 @@ import pytest
 import trio
 
 from meshlb.redis.clients.client import ClientState
-from meshlb.redis.commands.dispatch import execute_and_encode, look_up_call
 from meshlb.redis.pubsub import subscriptions
 from meshlb.redis.pubsub.hub import Hub
 from meshlb.redis.pubsub.payloads import MESSAGE_BYTES_MAX
 from meshlb.redis.pubsub.subscriptions import NAME_BYTES_MAX, SUBSCRIPTION_OVERHEAD_BYTES
 from tests.fakes.peer_links import NoLinks
-from tests.fakes.redis_client import RedisClient
+from tests.fakes.redis_client import RedisClient, encoded_reply
 
 
 class LocalClient:
@@ -21,7 +20,7 @@ class LocalClient:
         self.client = ClientState(self.hub, number=7, password=None, send=lambda encoded: None)
 
     async def ask(self, *request: bytes) -> bytes:
-        return await execute_and_encode(self.client, look_up_call(self.client, list(request)))
+        return await encoded_reply(self.client, list(request))
 
 
 async def test_a_name_with_a_space_is_refused_in_the_words_of_redis() -> None:

@@ -30,8 +30,11 @@ from meshlb.redis.keys.document import Document, SetMembers
 from meshlb.redis.keys.keyspace import Keyspace
 from meshlb.redis.keys.scores import Scores
 from meshlb.redis.protocol.numbers import integer, score
+from meshlb.redis.protocol.options import options_in
 from meshlb.redis.protocol.replies import ErrorReply, MapReply, Reply, SetReply
 from meshlb.redis.protocol.resp import Request
+from meshlb.redis.reply_budget import ReplyCounter
+from meshlb.redis.time_slices import TaskPace
 
 COMMANDS: Final = CommandTable()
 
@@ -142,7 +145,7 @@ class _SourceReader:
         self._elements_or_size[key] = len(content)
         is_small = content.division is None  # The key has no parts.
         if is_small or self._needs_all(key):
-            content.load()
+            content.load_with_pauses()
             self._elements_or_size[key] = dict(content)
         elif (names := self._candidates(key)) is not None:
             content.load(names)
@@ -213,7 +216,10 @@ def _declare_read_command(name: str, arguments_min: int, parse: _Parser) -> None
                 for reply in await snapshot.change_all(steps):
                     if isinstance(reply, ErrorReply):
                         raise CommandError(reply, limit=reply.limit)
-            return make_reply(combine())
+            result = make_reply(combine())
+            if len(set(reader.keys)) > 1:
+                await ReplyCounter().add_in_slices(result, TaskPace())
+            return result
 
         query, _ = parse(arguments)
         return await keyspace.read_together(dict.fromkeys(query.reader.keys), read)
@@ -351,15 +357,15 @@ def _parse_sorted_set_query(
     weights = [1.0] * len(keys)
     aggregate = _AGGREGATES[b"SUM"]
     with_scores = False
-    while options:
-        match [options[0].upper(), *options[1:]]:
-            case [b"WITHSCORES", *options] if allows_withscores:
+    for option in options_in(options, {b"WEIGHTS": len(keys), b"AGGREGATE": 1}):
+        match option:
+            case [b"WITHSCORES"] if allows_withscores:
                 with_scores = True
-            case [b"WEIGHTS", *tail] if set_operation is not _difference and len(tail) >= len(keys):
-                weight_texts = tail[: len(keys)]
-                options = tail[len(keys) :]
+            case [b"WEIGHTS", *weight_texts] if set_operation is not _difference and len(
+                weight_texts
+            ) == len(keys):
                 weights = [score(text, "ERR weight value is not a float") for text in weight_texts]
-            case [b"AGGREGATE", aggregate_name, *options] if (
+            case [b"AGGREGATE", aggregate_name] if (
                 set_operation is not _difference and aggregate_name.upper() in _AGGREGATES
             ):
                 aggregate = _AGGREGATES[aggregate_name.upper()]

@@ -30,9 +30,11 @@ from meshlb.redis.keys.elements import HASH_SPACE_SIZE, PARTS_AT_ONCE_MAX
 from meshlb.redis.keys.list_items import ListItems
 from meshlb.redis.keys.scores import Scores
 from meshlb.redis.protocol.numbers import integer
+from meshlb.redis.protocol.options import options_in
 from meshlb.redis.protocol.patterns import compile_glob
 from meshlb.redis.protocol.replies import MapReply, Reply
 from meshlb.redis.protocol.resp import Request
+from meshlb.redis.reply_budget import within_limit
 
 PATTERN_BYTES_MAX: Final = 4 * 1024
 """The longest glob pattern for the names of keys or elements.
@@ -167,7 +169,8 @@ def random_draw_planner[C: (HashFields, SetMembers, Scores)](
 
     def plan(arguments: Request) -> CommandPlan:
         key, *options = arguments
-        draw = RandomDraw(integer(options[0]) if options else 1)
+        count = integer(options[0]) if options else 1
+        draw = RandomDraw(count)
         if len(options) > 1 and options[1].upper() != values_option:
             raise CommandError(SYNTAX_ERROR)
 
@@ -179,7 +182,7 @@ def random_draw_planner[C: (HashFields, SetMembers, Scores)](
                 elements.load(names)
                 reply = MapReply((name, elements[name]) for name in names)
             draw.reseed()  # The plan may be cached, and the next request needs a new choice.
-            return reply
+            return within_limit(reply) if count < 0 else reply
 
         return read_plan(key, empty, answer, preload=ON_DEMAND)
 
@@ -216,15 +219,15 @@ def parse_scan_options(arguments: Request, *, has_type: bool = False) -> ScanOpt
     if not is_number or int(cursor) > CURSOR_MAX:
         raise CommandError("ERR invalid cursor")
     options = ScanOptions(int(cursor))
-    while unparsed:
-        match [unparsed[0].upper(), *unparsed[1:]]:
-            case [b"MATCH", pattern, *unparsed]:
+    for option in options_in(unparsed, {b"MATCH": 1, b"COUNT": 1, b"TYPE": 1}):
+        match option:
+            case [b"MATCH", pattern]:
                 options = options._replace(pattern=pattern)
-            case [b"COUNT", number, *unparsed]:
+            case [b"COUNT", number]:
                 options = options._replace(limit=integer(number))
                 if options.limit < 1:
                     raise CommandError(SYNTAX_ERROR)
-            case [b"TYPE", name, *unparsed] if has_type:
+            case [b"TYPE", name] if has_type:
                 options = options._replace(type_name=name.decode(errors="replace").lower())
             case _:
                 raise CommandError(SYNTAX_ERROR)

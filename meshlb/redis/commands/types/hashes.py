@@ -23,6 +23,7 @@ from meshlb.redis.keys.document import HashFields
 from meshlb.redis.protocol.numbers import add_as_long_double, decimal, integer
 from meshlb.redis.protocol.replies import OK, Reply
 from meshlb.redis.protocol.resp import Request
+from meshlb.redis.reply_budget import within_limit
 
 COMMANDS: Final = CommandTable()
 
@@ -107,7 +108,7 @@ def _increment_float(arguments: Request) -> CommandPlan:
 # `read_elements_planner` loads only the named fields of a large hash; `read_all_planner` loads all.
 COMMANDS.plan("HGET", 2)(read_elements_planner(_EMPTY, HashFields.get))
 COMMANDS.plan("HMGET", 2, MANY)(
-    read_elements_planner(_EMPTY, lambda fields, *names: [*map(fields.get, names)])
+    read_elements_planner(_EMPTY, lambda fields, *names: within_limit([*map(fields.get, names)]))
 )
 COMMANDS.plan("HGETALL", 1)(read_all_planner(_EMPTY, dict))
 COMMANDS.plan("HKEYS", 1)(read_all_planner(_EMPTY, list))

@@ -16,6 +16,7 @@ import math
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
+from itertools import takewhile
 from operator import itemgetter
 from typing import Any, Final, NamedTuple
 
@@ -43,6 +44,7 @@ from meshlb.redis.keys.changes import (
 )
 from meshlb.redis.keys.scores import ScoredElement, Scores
 from meshlb.redis.protocol.numbers import NOT_POSITIVE, integer, score
+from meshlb.redis.protocol.options import options_in
 from meshlb.redis.protocol.replies import MapReply, Reply
 from meshlb.redis.protocol.resp import Request, number_text
 
@@ -85,10 +87,9 @@ _ZADD_FLAGS: Final = frozenset({b"NX", b"XX", b"GT", b"LT", b"CH", b"INCR"})
 
 @COMMANDS.plan("ZADD", 3, MANY)
 def _add(arguments: Request) -> CommandPlan:
-    key, *unparsed = arguments
-    flags: list[bytes] = []
-    while unparsed and unparsed[0].upper() in _ZADD_FLAGS:
-        flags.append(unparsed.pop(0).upper())
+    key, *words = arguments
+    flags = [*takewhile(_ZADD_FLAGS.__contains__, map(bytes.upper, words))]
+    unparsed = words[len(flags) :]
     if not unparsed or len(unparsed) % 2:
         raise CommandError(SYNTAX_ERROR)
     conditions = _parse_conditions(flags)
@@ -321,11 +322,11 @@ class _RangeOptions(NamedTuple):
 def _parse_range_options(unparsed: Request, allowed_flags: frozenset[bytes]) -> _RangeOptions:
     flags: set[bytes] = set()
     limit = None
-    while unparsed:
-        match [unparsed[0].upper(), *unparsed[1:]]:
-            case [b"LIMIT", offset, count, *unparsed]:
+    for option in options_in(unparsed, {b"LIMIT": 2}):
+        match option:
+            case [b"LIMIT", offset, count]:
                 limit = _Limit(integer(offset), integer(count))
-            case [flag, *unparsed] if flag in allowed_flags:
+            case [flag] if flag in allowed_flags:
                 flags.add(flag)
             case _:
                 raise CommandError(SYNTAX_ERROR)

@@ -39,6 +39,7 @@ from meshlb.redis.keys.stream import (
     next_id,
 )
 from meshlb.redis.protocol.numbers import integer
+from meshlb.redis.protocol.options import options_in
 from meshlb.redis.protocol.replies import NULL_ARRAY, ByKeyReply, Reply
 from meshlb.redis.protocol.resp import Request
 
@@ -321,14 +322,13 @@ class _ReadOptions(NamedTuple):
 
 
 def _parse_read_options(arguments: Request) -> _ReadOptions:
-    unparsed = list(arguments)
     count = None
     block_s = None
-    while unparsed:
-        match [unparsed[0].upper(), *unparsed[1:]]:
-            case [b"COUNT", number, *unparsed]:
+    for option in options_in(arguments, {b"COUNT": 1, b"BLOCK": 1, b"STREAMS": len(arguments)}):
+        match option:
+            case [b"COUNT", number]:
                 count = integer(number)
-            case [b"BLOCK", number, *unparsed]:
+            case [b"BLOCK", number]:
                 block_s = integer(number, "ERR timeout is not an integer or out of range") / 1_000
                 if block_s < 0:
                     raise CommandError("ERR timeout is negative")

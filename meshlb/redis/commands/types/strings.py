@@ -9,6 +9,7 @@ Planners are registered with their minimum and maximum number of arguments. The 
 """
 
 # Without this, the annotations of inner functions would be evaluated for each request.
+from collections import deque
 from collections.abc import Callable
 from functools import lru_cache, partial
 from typing import Final, NamedTuple
@@ -43,6 +44,7 @@ from meshlb.redis.protocol.numbers import (
 )
 from meshlb.redis.protocol.replies import OK, Reply
 from meshlb.redis.protocol.resp import Request
+from meshlb.redis.reply_budget import within_limit
 
 STRING_BYTES_MAX: Final = 512 * 1024 * 1024
 """The longest string that Redis allows.
@@ -82,9 +84,9 @@ def _parse_options(
     words: tuple[bytes, ...], allowed: frozenset[bytes], command: str
 ) -> _SetOptions:
     options = _SetOptions()
-    unparsed = list(words)
+    unparsed = deque(words)
     while unparsed:
-        option = unparsed.pop(0).upper()
+        option = unparsed.popleft().upper()
         if option not in allowed:
             raise CommandError(SYNTAX_ERROR)
         has_expiry = options.expiry or options.keeps_expiry or options.removes_expiry
@@ -101,7 +103,7 @@ def _parse_options(
         elif option == b"PERSIST":
             options = options._replace(removes_expiry=True)
         elif unparsed:  # EX, PX, EXAT or PXAT, followed by its time.
-            options = options._replace(expiry=expiry_option(option, unparsed.pop(0), command))
+            options = options._replace(expiry=expiry_option(option, unparsed.popleft(), command))
         else:
             raise CommandError(SYNTAX_ERROR)
     return options
@@ -233,11 +235,18 @@ def _get_many(arguments: Request) -> CommandPlan:
 
     # A repeated key is read only once.
     step_index_by_key = {key: index for index, key in enumerate(dict.fromkeys(arguments))}
-    steps = [KeyStep(key, get) for key in step_index_by_key]
+    if len(step_index_by_key) == 1:  # Pipelines count the replies of steps, so this one has all.
+
+        def get_repeatedly(document: Document | None, now_ms: int) -> KeyOutcome:
+            strings = [get(document, now_ms).reply] * len(arguments)
+            return KeyOutcome(document, within_limit(strings))
+
+        return read_only_plan(arguments[0], get_repeatedly)
     return CommandPlan(
-        steps,
-        lambda replies: [replies[step_index_by_key[key]] for key in arguments],
+        [KeyStep(key, get) for key in step_index_by_key],
+        lambda replies: within_limit([replies[step_index_by_key[key]] for key in arguments]),
         may_run_concurrently=True,
+        returns_strings=True,
     )
 
 

@@ -18,6 +18,7 @@ from meshlb.core.consensus.value import (
 from meshlb.errors import NoMajorityError, ValuesError
 from meshlb.redis.keys.keyspace import KEYS_PER_PAGE
 from meshlb.redis.protocol.resp import bulk
+from meshlb.redis.reply_budget import ReplyAccount, ReplyBudget
 from meshlb.redis.transactions import multi_key_commit as commits
 from meshlb.redis.transactions.multi_key_commit import RENEW_EVERY_S, UNDECIDED_S_MAX, Commits
 from meshlb.redis.transactions.snapshot import TransactionSnapshot
@@ -58,7 +59,7 @@ async def test_many_commits_leave_others_room(monkeypatch: pytest.MonkeyPatch) -
     names = [[b"%d:%d" % (number, each) for each in range(200)] for number in range(20)]
 
     async def write(keys: list[bytes]) -> None:
-        snapshot = TransactionSnapshot(shared)
+        snapshot = TransactionSnapshot(shared, ReplyAccount(ReplyBudget()))
         for key in keys:
             await snapshot.change(key, lambda present: (VALUE, None))
         assert await snapshot.commit()
@@ -119,7 +120,7 @@ async def test_a_waiting_node_aborts_a_commit_with_many_parts_only_after_its_las
     autojump_clock.autojump_threshold = 0.001  # Changes take a callback, which must come first.
     monkeypatch.setattr(commits, "PAUSE_S_MAX", 0.5)
     values = SlowParts()
-    snapshot = TransactionSnapshot(Commits(values))
+    snapshot = TransactionSnapshot(Commits(values), ReplyAccount(ReplyBudget()))
     await snapshot.change(b"k", lambda present: (VALUE, None))
     part_count = 8 * commits.PARTS_PER_BATCH
     for number in range(part_count):
@@ -163,7 +164,7 @@ async def locked_snapshot(values: Refusing) -> TransactionSnapshot:
     """Return a transaction that has locked and changed `a` and `b`, on a node that reads `a`."""
     node = Commits(values)
     values.before_decision = lambda: node.change_soon(b"a", lambda old: (old, None), lambda _: None)
-    snapshot = TransactionSnapshot(node)
+    snapshot = TransactionSnapshot(node, ReplyAccount(ReplyBudget()))
     await snapshot.lock_and_read([b"a", b"b"])
     for key in (b"a", b"b"):
         await snapshot.change(key, lambda present: (VALUE, None))
