@@ -24,7 +24,12 @@ from typing import Final
 from meshlb.core.expressions import ExpressionError
 from meshlb.core.protocols.http.path_patterns import is_pattern
 from meshlb.foreign_config.draft import is_valid_option, parse_number
-from meshlb.foreign_config.haproxy.syntax import Line, read_patterns, unresolved_advice
+from meshlb.foreign_config.haproxy.syntax import (
+    Line,
+    match_map_lookup,
+    read_patterns,
+    unresolved_advice,
+)
 from meshlb.foreign_config.haproxy.users import UserLists
 from meshlb.foreign_config.routing.client_certificates import (
     FIELD_BY_HAPROXY_SAMPLE,
@@ -374,6 +379,13 @@ def _try_convert_test(words: Sequence[str], context: ConditionContext) -> Condit
         return None
     if (text := " ".join(words)) in context.rate_limit_tests:
         return one_of([Criterion("over", text)])  # The client is over a rate limit.
+
+    lookup = match_map_lookup(f"%[{words[0]}]")
+    if lookup and lookup["default"] is None and text.endswith(") -m found") and len(words) == 3:
+        # This asks whether the sample matches any key of the map.
+        keys = [line.split()[0] for line in read_patterns(lookup["file"], context.directory)]
+        test = (lookup["sample"], "-m", lookup["method"] or "str", "--", *keys)
+        return _try_convert_test(test, context) if keys else NEVER
 
     # The first word is a sample fetch and its converters, separated by commas outside parentheses.
     sample, *converters = re.findall(r"(?:[^,(]|\([^)]*\))+", words[0]) or [""]

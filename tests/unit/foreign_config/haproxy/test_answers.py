@@ -1,12 +1,13 @@
 """What HAProxy answers by itself: its statistics page, and pages for errors."""
 
+from pathlib import Path
 from typing import Any
 
 import pytest
 
 from meshlb.foreign_config.haproxy.routes import PRIVATE_NETWORKS
 from meshlb.migration.convert import Conversion, convert
-from tests.unit.migration.importing import imported, listener_of, served
+from tests.unit.migration.importing import HAPROXY, http_answer, imported, listener_of, served
 
 SITE = """
 defaults
@@ -136,3 +137,12 @@ def test_a_redirect_with_an_unknown_expression_is_noted(location: str, tmp_path)
 )
 def test_a_redirect_has_the_target_of_its_expression(line: str, target: str, tmp_path) -> None:
     assert read(f"    {line}", tmp_path)[0]["redirect"] == target
+
+
+@pytest.mark.parametrize("name", ["moved.map", "admin.map"])
+def test_a_map_of_redirects_closes_only_its_own_paths(name: str, tmp_path: Path) -> None:
+    (tmp_path / name).write_text("".join(f"/old{n} /new{n}\n" for n in range(60)))
+    lookup = f"path,map({tmp_path / name})"
+    rule = f"http-request redirect location %[{lookup}] if {{ {lookup} -m found }}"
+    listener = served(imported(HAPROXY % rule))
+    assert [http_answer(listener, "x", path) for path in ("/old59", "/new1")] == ["403", "app"]
