@@ -7,6 +7,7 @@ from meshlb.foreign_config.body_patterns import with_pcre_end_anchors
 from meshlb.foreign_config.draft import Options, PoolDraft, is_valid_option, parse_number
 from meshlb.foreign_config.nginx.parser import Directive
 from meshlb.foreign_config.nginx.syntax import Scope
+from meshlb.foreign_config.nginx.templates import variables_in
 from meshlb.foreign_config.notes import Notes
 
 _LEFT_OUT_ADVICE: Final = "probes do without this: see `health` of the pool"
@@ -38,7 +39,7 @@ class HealthChecks:
             scopes.extend(map(scope.within, block.find_all("server", "location")))
             for check in block.find_all("health_check"):
                 upstream = scope.use_value("proxy_pass").split("://")[-1].partition("/")[0]
-                if upstream and "$" not in upstream:
+                if upstream and not variables_in(upstream):
                     self._checks.setdefault(upstream, []).append((check, scope))
                 else:
                     notes.add_for_line(check, _LEFT_OUT_ADVICE)
@@ -62,7 +63,7 @@ class HealthChecks:
             for header in scope.use_all("proxy_set_header"):
                 if header.value.lower() == "host":
                     self._set_if_valid(health, "host", header.words[-1])
-                elif "$" not in header.text and header.words[-1:] != ("",):
+                elif not variables_in(header.text) and header.words[-1:] != ("",):
                     headers = {**health.get("headers", {}), header.value: "".join(header.words[1:])}
                     self._set_if_valid(health, "headers", headers)
 

@@ -28,6 +28,14 @@ from urllib.parse import quote
 
 from meshlb.core.expressions import ExpressionError
 from meshlb.foreign_config.nginx.parser import Directive
+from meshlb.foreign_config.nginx.templates import (
+    Variable,
+    literal_prefix,
+    pieces_of,
+    sole_variable,
+    substituted,
+    variables_in,
+)
 from meshlb.foreign_config.routing.client_certificates import (
     FIELD_BY_NGINX_VARIABLE,
     certificate_field_equals,
@@ -54,7 +62,15 @@ from meshlb.foreign_config.routing.expressions import (
 )
 
 CASES_MAX: Final = 1_000
-"""The most routes for one `if`, which may list hundreds of bots. With more it becomes a note."""
+"""The most values that `set`s give a variable, and the most criteria of an `if` whose values
+exclude one another. Beyond the limit, tests of that variable are unknown.
+"""
+
+MAP_ENTRIES_MAX: Final = 20_000
+"""The most lines of a `map`, which may list thousands of redirects. A longer one is unknown."""
+
+PATHS_MAX: Final = 12
+"""The most paths that `rewrite`s can give a request. With more, its path is unknown."""
 
 WORK_MAX: Final = 5_000_000
 SNIPPET_WORK_MAX: Final = 20_000
@@ -84,7 +100,6 @@ _UNLISTED_METHOD: Final = "\0"
 """A stand-in for any method that is neither in `METHODS` nor named in a test."""
 
 _METHOD: Final = re.compile(r"\b[A-Z][A-Z_-]*\b", re.ASCII)
-_VARIABLE: Final = re.compile(r"\$(?:\{(\w+)\}|(\d|\w+))")
 _OPTION_OF_VARIABLE: Final = {"http": "header", "cookie": "cookie", "arg": "query"}
 """The option of a route that tests the same as a variable, by the variable's prefix."""
 
@@ -122,6 +137,8 @@ _is_word_list = re.compile(r"\^?(?:\((?:\?:)?)?\w{3,}(?:\|\w{3,})*\)?\$?").fullm
 
 ConditionalValues = Sequence[tuple[Condition, str]]
 """A variable's (condition, text) pairs. The first match applies; the last pair always matches."""
+_UNKNOWN_VALUE: Final[ConditionalValues] = [(ALWAYS, "${unknown}")]
+"""An undefined variable, which makes later tests unknown."""
 
 
 class IfCondition(NamedTuple):
@@ -264,26 +281,23 @@ class Variables:
 
     def __init__(
         self,
-        http: Directive,
+        maps: Mapping[str, Directive],
         known: Mapping[str, str],
         differing: Container[str] = (),
         work: int = WORK_MAX,
         overwritten: Container[str] = (),
     ) -> None:
-        """Collect the `map` and `geo` blocks of `http`, and start with no `set` executed.
+        """Start with no `set` executed.
 
         Args:
+            maps: the `geo` and `map` blocks, by the lower-case name of their variable.
             known: the variables that have the same value for all requests.
             differing: the variables for which meshlb sees another value than nginx did.
             work: how much evaluation is allowed; see `WORK_MAX`.
             overwritten: the variables that modules or regex groups may overwrite, so that their
                 strict value is unknown.
         """
-        self._maps = {
-            block.words[-1].lstrip("$").lower(): block
-            for block in http.find_all("geo", "map")
-            if block.words
-        }
+        self._maps = maps
         self._differing = differing
         self._overwritten = overwritten
         self._first_map_values: dict[str, ConditionalValues] = {}
@@ -313,7 +327,7 @@ class Variables:
 
     def assign(self, name: str, text: str, where: IfCondition) -> None:
         """Do what `set` does, for the requests that meet `where`."""
-        name = name.strip("${}").lower()
+        name = (sole_variable(name) or name).lower()
         is_predefined = name in self._maps or _describes_request(name) or _is_module_variable(name)
         # Keep track of the variables that get their values only from conditional `set`s.
         if where.strict == ALWAYS:
@@ -326,6 +340,8 @@ class Variables:
             }
 
         for strictly, condition in ((False, where.approximate), (True, where.strict)):
+            if condition != ALWAYS and self._assigned.get((name, strictly)) == _UNKNOWN_VALUE:
+                continue
             try:
                 new_values = [
                     (all_of([condition, value_condition]), value)
@@ -336,9 +352,10 @@ class Variables:
                     new_values += self._expand(f"${name}", strictly)
                 elif condition != ALWAYS:
                     new_values.append((ALWAYS, ""))
+                if len(new_values) > (PATHS_MAX if name == "uri" else CASES_MAX):
+                    raise TooManyCasesError
             except TooManyCasesError:
-                # An undefined variable makes later tests unknown.
-                new_values = [(ALWAYS, "${unknown}")]
+                new_values = [*_UNKNOWN_VALUE]
             self._assigned[name, strictly] = new_values
 
     def constants(self) -> dict[str, str]:
@@ -349,7 +366,7 @@ class Variables:
         return {
             name: text
             for name, (where, text) in first_values
-            if where == ALWAYS and "$" not in text
+            if where == ALWAYS and not variables_in(text)
         }
 
     def condition_of(self, if_block: Directive) -> IfCondition:
@@ -362,10 +379,10 @@ class Variables:
 
         # These are [approximate, strict]. Each stays unknown unless it is converted below.
         forms = [unknown_condition(operand.lstrip("!$"), if_block.text)] * 2
-        for name in filter(_identifies_client, re.findall(r"\$\{?(\w+)", operator + value)):
+        for name in filter(_identifies_client, variables_in(operator + value)):
             forms = [unknown_condition(name, if_block.text)] * 2  # As in `-f /banned/$remote_addr`.
         is_comparison = len(words) == 3 and re.fullmatch(r"!?(?:=|~\*?)", operator)
-        if _VARIABLE.fullmatch(operand) and (is_comparison or len(words) == 1):
+        if sole_variable(operand) and (is_comparison or len(words) == 1):
             for strictly in (False, True):
                 with contextlib.suppress(TooManyCasesError, ExpressionError):
                     if not self._is_set_elsewhere(operand, operator, value):
@@ -376,7 +393,7 @@ class Variables:
         """Return whether one of these directives, or any map, reads `$request_uri`."""
         readers = (*directives, *self._maps.values())
         return any(
-            "request_uri" in word.lower() for directive in readers for word in directive.words
+            "request_uri" in variables_in(word) for reader in readers for word in reader.words
         )
 
     def _is_set_elsewhere(self, variable: str, operator: str, value: str) -> bool:
@@ -385,10 +402,10 @@ class Variables:
         That is so if only conditional `set`s define the variable, and none of its values passes the
         test. The test then makes sense only if a module or an unseen `map` sets it too.
         """
-        texts = self._conditional_texts.get(variable.strip("${}").lower(), frozenset())
+        texts = self._conditional_texts.get(sole_variable(variable).lower(), frozenset())
         self._spend_work(len(texts))
         return bool(texts) and not any(
-            "$" in text or _evaluate(operator.lstrip("!"), value, text) != ("!" in operator)
+            variables_in(text) or _evaluate(operator.lstrip("!"), value, text) != ("!" in operator)
             for text in texts
         )
 
@@ -401,7 +418,7 @@ class Variables:
             values = self._expand(text, strictly)
         except TooManyCasesError:
             return [(ALWAYS, text)]
-        return [(where, re.sub(r"\$\{(\w+)\}(?!\w)", r"$\1", value)) for where, value in values]
+        return [(where, substituted(value, {})) for where, value in values]
 
     def _spend_work(self, work: int) -> None:
         """Deduct `work` from the budget; raise `TooManyCasesError` if that is used up."""
@@ -415,16 +432,16 @@ class Variables:
         `map_depth` is the number of maps through which the evaluation has come to this text.
         """
         expanded: ConditionalValues = [(ALWAYS, "")]
-        for piece in filter(None, re.split(r"(\$\{\w+\}|\$\d|\$\w+)", text)):
-            piece_values: ConditionalValues = [(ALWAYS, piece)]
-            if _VARIABLE.fullmatch(piece):
-                name = piece.strip("${}").replace("document_uri", "uri")
+        for piece in pieces_of(text):
+            piece_values: ConditionalValues
+            if isinstance(piece, Variable):
                 # A variable that cannot be resolved stays in the text, as `${name}`.
-                piece_values = self._resolve(name.lower(), strictly, map_depth) or [
-                    (ALWAYS, f"${{{name}}}")
-                ]
+                unresolved = [(ALWAYS, f"${{{piece.name}}}")]
+                piece_values = self._resolve(piece.name.lower(), strictly, map_depth) or unresolved
+            else:
+                piece_values = [(ALWAYS, piece)]
             self._spend_work(len(expanded) * len(piece_values))
-            if len(expanded) * len(piece_values) > CASES_MAX + 1:
+            if len(expanded) * len(piece_values) > MAP_ENTRIES_MAX:
                 raise TooManyCasesError
 
             # Append each value of the piece to each text so far, and drop impossible combinations.
@@ -504,43 +521,47 @@ class Variables:
 
         `text` may have variables, and `operator` may be negated, as in `!~`.
         """
-        if operator in ("=", "!=") and "$" in value:
+        if operator in ("=", "!=") and variables_in(value):
             # Routes can compare only with a constant, so `value` has to expand to a single one.
             (_, value), *further_values = self._expand(value, strictly, map_depth)
-            if further_values or "$" in value:
+            if further_values or variables_in(value):
                 return all_of(
-                    unknown_condition(operand.strip("${}"), text + operator + value)
+                    unknown_condition(sole_variable(operand) or operand, text + operator + value)
                     for operand in (text, value)
                 )
 
         # The first value whose condition holds is in force, so build the result from the last.
+        def passes(pair: tuple[Condition, str]) -> Condition:
+            test = self._value_condition(pair[1], operator.removeprefix("!"), value, strictly)
+            return negated(test) if operator.startswith("!") else test
+
         result = NEVER
-        for where, actual in reversed(self._expand(text, strictly, map_depth)):
-            passes = self._value_condition(actual, operator.removeprefix("!"), value, strictly)
-            passes = negated(passes) if operator.startswith("!") else passes
-            if passes != ALWAYS and result != NEVER:
-                # This value may fail the test, and its requests must not pass by a later value.
+        for test, run in groupby(reversed(self._expand(text, strictly, map_depth)), passes):
+            where = any_of(condition for condition, _ in reversed([*run]))
+            if test != ALWAYS and result != NEVER:
+                # These values may fail the test, and their requests must not pass by a later value.
+                if sum(map(len, (*where, *result))) > CASES_MAX:
+                    raise TooManyCasesError
                 self._spend_work(sum(map(len, where)) * sum(map(len, result)))
                 result = all_of([negated(where), result])
-            result = any_of([all_of([where, passes]), result])
-            if len(result) > CASES_MAX:
-                raise TooManyCasesError
+            result = any_of([all_of([where, test]), result])
         return result
 
     def _value_condition(self, actual: str, operator: str, value: str, strictly: bool) -> Condition:
         """Return the condition that `actual`, one expanded text, passes a test against `value`."""
-        names = [braced or bare for braced, bare in _VARIABLE.findall(actual)] or ["0"]
+        names = variables_in(actual) or ["0"]
         unknown_test = all_of(
             unknown_condition(name, f"{actual} {operator} {value}") for name in names
         )
-        # The names of query parameters and cookies keep their case.
-        prefix, _, field_name = names[0].partition("_")
-        name = f"{prefix}_{field_name}" if prefix in ("arg", "cookie") else names[0].lower()
+        name = names[0]
+        # `/new/$1` is never empty, whatever its variables are.
+        if not value and operator in ("", "=") and literal_prefix(actual) not in ("", "0"):
+            return NEVER if operator else ALWAYS
         try:
-            if "$" not in actual:
+            if not variables_in(actual):
                 return ALWAYS if _evaluate(operator, value, actual) else NEVER
             comparison = (
-                _built_in_condition(name, operator, value) if _VARIABLE.fullmatch(actual) else None
+                _built_in_condition(name, operator, value) if sole_variable(actual) else None
             )
             if strictly and actual == "${http_host}" and operator != _MATCHES_WILDCARD_HOST:
                 # `$http_host` is the header as it was sent, with its port and its case.

@@ -5,16 +5,16 @@ force; its `use_…` methods also mark them as converted, so that they get no no
 """
 
 import os
-import re
 from pathlib import Path
 from typing import Final
 
 from meshlb.core.protocols.http.file_response import MEDIA_TYPES
 from meshlb.foreign_config.draft import Options, is_valid_error_page
-from meshlb.foreign_config.nginx.locations import location_regex, locations_of
+from meshlb.foreign_config.nginx.locations import Locations, location_regex
 from meshlb.foreign_config.nginx.parser import Directive
 from meshlb.foreign_config.nginx.pools import seconds_of
 from meshlb.foreign_config.nginx.syntax import Scope
+from meshlb.foreign_config.nginx.templates import literal_prefix, path_in, variables_in
 from meshlb.foreign_config.routing.header_fields import NGINX_SUCCESS_STATUSES, edit_on_status
 
 NON_HTTP_HANDLERS: Final = (
@@ -31,14 +31,13 @@ _OTHER_HANDLERS: Final = (
 
 _SUPPORTED_CANDIDATES: Final = frozenset(("$uri", "$uri/", "$uri/index.html", "$uri.html"))
 """The arguments of `try_files`, before the last one, that a route with `files` can try too."""
-_QUERY: Final = re.compile(r"(?:\?|\$is_args).*\Z")
 
 
-def static_file_options(scope: Scope) -> Options | None:
+def static_file_options(scope: Scope, locations: Locations, server: Scope) -> Options | None:
     """Return the options of a route that serves the static files of a location.
 
     None means that the location has no files, does more than send them, or looks them up in a way
-    that a route cannot.
+    that a route cannot. `locations` are all those of the `server`.
     """
     location = scope.blocks[0]
     if any(location.find_all(*_OTHER_HANDLERS)) or _inherits_alias(scope):
@@ -63,7 +62,9 @@ def static_file_options(scope: Scope) -> Options | None:
     # `try_files A B C` sends the first of A and B that exists, and otherwise falls back to C.
     *candidates, fallback = (try_files and try_files.words) or ("=404",)
     folder = options["files"]
-    if candidates and (page := _relative_file(candidates[0], scope, folder)):
+    if candidates and (
+        page := _relative_file(_file_at(path_in(candidates[0]), locations, server), folder)
+    ):
         # The first candidate is a fixed file that exists, so every request gets it.
         return {"files": folder, "rewrite": f"/{page}"}
     if fallback == "=404" and candidates and candidates[-1].startswith("/"):
@@ -77,8 +78,8 @@ def static_file_options(scope: Scope) -> Options | None:
         options["ending"] = ".html"
     if fallback == "=404":
         return options
-    page = _relative_file(fallback, scope, folder) if "$uri" in candidates else ""
-    return {**options, "fallback": page} if page else None
+    page = _relative_file(_file_at(path_in(fallback), locations, server), folder)
+    return {**options, "fallback": page} if page and "$uri" in candidates else None
 
 
 def index_names(scope: Scope) -> list[str]:
@@ -113,9 +114,8 @@ def files_before_backend(scope: Scope) -> Options:
     return {"files": folder, **({"ending": ".html"} if "$uri.html" in candidates else {})}
 
 
-def _relative_file(target: str, scope: Scope, folder: str) -> str:
-    """Return the file in `folder` that a server sends for the path `target`; empty if none."""
-    page = _file_at(_QUERY.sub("", target), scope)
+def _relative_file(page: Path | None, folder: str) -> str:
+    """Return the name of `page` within `folder`; empty if it is not a file there."""
     if page is None or not os.path.isfile(page) or not page.is_relative_to(folder):
         return ""
     return str(page.relative_to(folder))
@@ -126,9 +126,9 @@ def _alias_options(target: str, location: Directive) -> Options | None:
     *modifiers, path = location.words
     if (expression := location_regex(location)) is not None:
         # `alias /srv/img/$1` is split into the fixed folder `/srv/img` and the rewrite `/$1`.
-        folder = target.partition("$")[0].rpartition("/")[0]
+        folder = literal_prefix(target).rpartition("/")[0]
         rewrite = expression.rewrite_to(target.removeprefix(folder))
-        is_valid = "$" in target and _is_folder(folder)
+        is_valid = variables_in(target) and _is_folder(folder)
         return {"files": folder, **rewrite} if rewrite and is_valid else None
 
     options: Options = {}
@@ -159,52 +159,43 @@ def _is_folder(path: str) -> bool:
 
     Callers strip final slashes, so `/` arrives as an empty text, and is never served.
     """
-    return path.startswith("/") and "$" not in path and os.path.isdir(path)
+    return path.startswith("/") and not variables_in(path) and os.path.isdir(path)
 
 
-def error_pages_for(scope: Scope) -> Options:
+def error_pages_for(scope: Scope, locations: Locations, server: Scope) -> Options:
     """Return the files that the `error_page`s in force name, by status, if meshlb can send them."""
     pages: Options = {}
     for directive in scope.peek("error_page"):
-        if (path := error_page_file(directive, scope)) is not None:
+        if (path := error_page_file(directive, locations, server)) is not None:
             pages |= dict.fromkeys(directive.words[:-1], str(path))
     return pages
 
 
-def error_page_file(directive: Directive, scope: Scope) -> Path | None:
-    """Return the file that an `error_page` in force in `scope` sends; None if it sends none."""
+def error_page_file(directive: Directive, locations: Locations, server: Scope) -> Path | None:
+    """Return the file that an `error_page` of `server` sends; None if it sends none."""
     *statuses, target = directive.words or ("",)
-    path = _file_at(target, scope) if statuses else None
+    path = _file_at(target, locations, server) if statuses else None
     is_valid = path is not None and all(
         is_valid_error_page(status, str(path)) for status in statuses
     )
     return path if is_valid else None
 
 
-def _file_at(target: str, scope: Scope) -> Path | None:
+def _file_at(target: str, locations: Locations, server: Scope) -> Path | None:
     """Return the file that a server sends for the path `target`; None if something else answers."""
-    if not target.startswith("/") or "$" in target:
+    if not target.startswith("/") or variables_in(target):
         return None
-    # nginx looks for the location of `target` from the top of the server.
-    server = next(
-        (
-            Scope(scope.blocks[depth:])
-            for depth, outer in enumerate(scope.blocks)
-            if outer.name == "server"
-        ),
-        scope,
-    )
-    target_scope = locations_of(server).find(target) or server
+    target_scope = locations.find(target) or server
     block = target_scope.blocks[0]
     if any(block.find_all(*_OTHER_HANDLERS)):
         return None
     if (alias := block.find_last("alias")) is None:
-        file_path = target_scope.use_value("root") + target
+        file_path = "".join(root.value for root in target_scope.peek("root")[-1:]) + target
     elif block.words:
         file_path = alias.value + target.removeprefix(block.words[-1])
     else:
         return None  # nginx allows an alias only in a location.
-    return Path(file_path) if file_path.startswith("/") and "$" not in file_path else None
+    return Path(file_path) if file_path.startswith("/") and not variables_in(file_path) else None
 
 
 def cache_control_of(directive: Directive) -> str:

@@ -56,6 +56,7 @@ from meshlb.foreign_config.nginx.routes import read_routes
 from meshlb.foreign_config.nginx.server_draft import RouteDraft, ServerDraft
 from meshlb.foreign_config.nginx.shared_limits import PoolTimeouts, shared_limit
 from meshlb.foreign_config.nginx.syntax import MISSING_FILE_ADVICE, Files, Scope
+from meshlb.foreign_config.nginx.templates import variables_in
 from meshlb.foreign_config.notes import NO_HTTP3_ADVICE, ROUTE_LOST, unset_variables_advice
 from meshlb.foreign_config.routing.criteria import (
     ALWAYS,
@@ -68,7 +69,7 @@ from meshlb.foreign_config.routing.criteria import (
     to_route_options,
 )
 from meshlb.foreign_config.routing.limits import parse_size
-from meshlb.foreign_config.routing.ordered_rules import OrderedRules
+from meshlb.foreign_config.routing.ordered_rules import CaseIndex, OrderedRules
 from meshlb.foreign_config.source import SourceLine, UnreadableError
 from meshlb.model import Address
 from meshlb.records import dataclass
@@ -216,10 +217,11 @@ def _protect_specific_listeners(draft: Draft) -> None:
         for affected in all_affected
     }
 
+    by_port: dict[int, list[ListenerDraft]] = {}
+    for listener in draft.listeners:
+        by_port.setdefault(listener.bind.port, []).append(listener)
     for wildcard in (other for other in draft.listeners if other.bind.host in ("0.0.0.0", "::")):
-        for specific in (
-            other for other in draft.listeners if other.bind.port == wildcard.bind.port
-        ):
+        for specific in by_port[wildcard.bind.port]:
             if (
                 specific.protocol != wildcard.protocol
                 or specific is wildcard
@@ -448,7 +450,12 @@ class _HttpReader:
     def _read_routes(self, socket: ListenSocket, listener: ListenerDraft) -> None:
         """Add the routes of all servers, in the order in which nginx looks for hosts."""
         host_routes: list[_HostRoutes] = []
-        patterns = [host for host in socket.server_by_host if "*" in host or host.startswith("~")]
+        order = {host: index for index, host in enumerate(socket.server_by_host)}
+        other_patterns = [
+            host
+            for host, server in socket.server_by_host.items()
+            if server is not socket.servers[0] and ("*" in host or host.startswith("~"))
+        ]
 
         # Routes cannot tell which hosts belong to a restricted server with an unconvertible name.
         # So all hosts that get as far as the regexes are refused, unless that server is the
@@ -477,11 +484,11 @@ class _HttpReader:
                 hosts = [
                     host
                     for host in group
-                    if not is_default or lost_names or _overlaps_pattern(host, patterns)
+                    if not is_default or lost_names or _overlaps_pattern(host, other_patterns)
                 ]
                 # nginx tries regexes in the order of the file.
                 is_regex = bool(hosts) and hosts[0].startswith("~")
-                sort_key = (rank[0], patterns.index(hosts[0])) if is_regex else rank
+                sort_key = (rank[0], order[hosts[0]]) if is_regex else rank
                 host_routes.append((sort_key, one_of(map(host_criterion, hosts)), routes))
             if is_default:
                 host_routes.append((_AFTER_ALL_HOSTS, ALWAYS, routes))
@@ -566,7 +573,7 @@ class _HttpReader:
             if certificates and id(certificates[0]) not in added_ids:
                 added_ids.add(id(certificates[0]))
                 for cert, key in zip(certificates, keys, strict=False):
-                    if cert.words and key.words and "$" not in cert.text:
+                    if cert.words and key.words and not variables_in(cert.text):
                         files = [str(self.directory / part.words[0]) for part in (cert, key)]
                         listener.add_certificate(cert.place, files[0], files[1])
             tls |= tls_version_options(scope, self.notes)
@@ -641,13 +648,9 @@ def _refuses_by_query(directive: Directive) -> bool:
 
 
 def _overlaps_pattern(host: str, patterns: Iterable[str]) -> bool:
-    """Return whether another one of `patterns` may match a host that `host` matches."""
+    """Return whether one of `patterns` may match a host that `host` matches."""
     host_case = frozenset([host_criterion(host)])
-    return any(
-        intersect_cases(host_case, frozenset([host_criterion(other)]))
-        for other in patterns
-        if other != host
-    )
+    return any(intersect_cases(host_case, frozenset([host_criterion(other)])) for other in patterns)
 
 
 def _without_needless_404s(
@@ -655,17 +658,11 @@ def _without_needless_404s(
 ) -> Sequence[tuple[Case, RouteDraft]]:
     """Drop each 404 route that shadows no later route, as unmatched requests get 404 anyway."""
     kept: list[tuple[Case, RouteDraft]] = []
-    # The cases of the later routes that are not a 404, by host; "" is for any host or a wildcard.
-    later_cases: dict[str, list[Case]] = {}
+    later = CaseIndex[None]()  # The later routes that are not a 404.
     for case, route in reversed(routes):
-        host = next((test.value for test in case if test.option == "host" and test.is_positive), "")
         if route.options.get("refuse") != NOT_FOUND:
-            later_cases.setdefault(host if "*" not in host else "", []).append(case)
-        elif not any(
-            intersect_cases(case, later_case)
-            for later_host in ({host, ""} if host and "*" not in host else later_cases)
-            for later_case in later_cases.get(later_host, ())
-        ):
+            later.append(case, None)
+        elif not any(intersect_cases(case, other) for _, other, _ in later.near(case)):
             continue
         kept.append((case, route))
     return kept[::-1]

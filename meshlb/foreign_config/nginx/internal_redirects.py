@@ -29,12 +29,12 @@ from meshlb.foreign_config.nginx.locations import (
     LocationRule,
     all_locations_in,
     location_regex,
-    paths_matching,
 )
 from meshlb.foreign_config.nginx.parser import Directive
 from meshlb.foreign_config.nginx.redirects import is_redirecting_rewrite
 from meshlb.foreign_config.nginx.server_draft import UNCONDITIONAL, ServerDraft
 from meshlb.foreign_config.nginx.syntax import Scope
+from meshlb.foreign_config.nginx.templates import literal_prefix, path_in, variables_in
 from meshlb.foreign_config.routing.criteria import (
     NEVER,
     Condition,
@@ -43,6 +43,7 @@ from meshlb.foreign_config.routing.criteria import (
     any_of,
     one_of,
 )
+from meshlb.foreign_config.routing.ordered_rules import CaseIndex
 
 INTERNAL_REDIRECTS_MAX: Final = 10
 """The most internal redirects in a row, as in nginx. A longer chain is noted and left out."""
@@ -63,7 +64,8 @@ def _locations_for(
     With `after`, only the later rules count, and only those that routes can express.
     """
     start = server.location_rules.index(after) + 1 if after else 0
-    for rule in server.location_rules[start:]:
+    indexes = {index for case in where for *_, index in server.rules_by_path.near(case)}
+    for rule in (server.location_rules[index] for index in sorted(indexes) if index >= start):
         # This enforces the limit on work for the snippet of an Ingress.
         server.count_steps(1)
         overlap = all_of([where, rule.where])
@@ -84,9 +86,9 @@ def has_stricter_rules(
 
     With `after`, only the locations that come after that rule are compared.
     """
-    required_rules = set().union(*map(access_rules_of, scopes))
+    required_rules = set().union(*map(server.access_rules, scopes))
     return bool(required_rules) and any(
-        required_rules - access_rules_of(location)
+        required_rules - server.access_rules(location)
         for location in _locations_for(server, where, after)
     )
 
@@ -100,18 +102,17 @@ def locations_for_target(server: ServerDraft, target: str) -> Iterator[Scope]:
             targets += [name for name in server.named_locations if name not in targets]
 
         # From the first variable on, the path may be anything.
-        path, dollar_sign, _ = re.split(r"\?|\$is_args", text)[0].partition("$")
-        wildcard = "*" if dollar_sign else ""
-        path_criterion = Criterion(
-            "path", escape_path(path or "/") + wildcard, is_exact=not dollar_sign
-        )
+        wildcard = "*" if variables_in(path_in(text)) else ""
+        path = escape_path(literal_prefix(path_in(text)) or "/")
+        path_criterion = Criterion("path", path + wildcard, is_exact=not wildcard)
         for scope in (
             [server.named_locations[text]]
             if text in server.named_locations
             else _locations_for(server, one_of([path_criterion]))
         ):
             yield scope
-            for directive in scope.blocks[0].find_all("rewrite", "try_files"):
+            rewrites = server.rewrites_for(scope.blocks[0], one_of([path_criterion]))
+            for directive in (*rewrites, *scope.blocks[0].find_all("try_files")):
                 server.count_steps(1)
                 next_target = "".join(
                     directive.words[1:2] if directive.name == "rewrite" else directive.words[-1:]
@@ -119,7 +120,7 @@ def locations_for_target(server: ServerDraft, target: str) -> Iterator[Scope]:
                 if (
                     next_target[:1] in "/@$"
                     and next_target not in targets
-                    and _may_redirect_internally(directive, path_criterion)
+                    and (directive.name == "try_files" or _searches_again(directive))
                 ):
                     targets.append(next_target)
 
@@ -135,12 +136,10 @@ def refuse_if_server_refuses(
     variables = server.variables.branch(
         differing_address_variables(server.scope, server.listener.options)
     )
-    variables.assign("uri", re.split(r"\?|\$is_args", path)[0], UNCONDITIONAL)
+    variables.assign("uri", path_in(path), UNCONDITIONAL)
     for if_block in server.scope.blocks[0].find_all("if"):
         server.count_steps(1)
-        refuses_by_path = re.search(r"\$(?:document_)?uri\b", if_block.text) and may_refuse(
-            if_block
-        )
+        refuses_by_path = "uri" in variables_in(if_block.text) and may_refuse(if_block)
         # The `strict` form of a condition is unknown wherever routes may differ from nginx.
         if refuses_by_path and (refused := certain_cases(variables.condition_of(if_block).strict)):
             server.fail_closed(
@@ -157,7 +156,7 @@ def refuse_if_target_restricted(
     refused.
     """
     target_scopes = [*locations_for_target(server, target)]
-    target_rules = set().union(*map(access_rules_of, target_scopes))
+    target_rules = set().union(*map(server.access_rules, target_scopes))
     if scope is server.scope:
         # The server rewrites before a location is chosen. A route sees only the old path, so
         # compare with the locations for that one.
@@ -165,7 +164,8 @@ def refuse_if_target_restricted(
     else:
         # A rule that tests `$uri` does not count as applied: it may refuse the new path.
         skips_rules = bool(
-            target_rules - {rule for rule in access_rules_of(scope) if "$uri" not in rule[0]}
+            target_rules
+            - {rule for rule in server.access_rules(scope) if "uri" not in variables_in(rule[0])}
         )
     if skips_rules:
         # For a rule that is only a guess, a running Ingress controller refuses nobody.
@@ -234,15 +234,19 @@ def follow_fallback_and_index(
             )
 
     # Another location, such as `~ \.html$`, may get the index pages of this one's folders.
-    for target_scope in all_locations_in(server.scope):
-        folders = any_of(
-            _folders_with_index_in(target_scope, name)
-            for name in (*preferred_indexes, "index.html")
+    pages = (*preferred_indexes, "index.html")
+    if pages not in server.locations_with_index:
+        server.locations_with_index[pages] = CaseIndex(
+            (case, location)
+            for location in all_locations_in(server.scope)
+            for case in any_of(_folders_with_index_in(location, name) for name in pages)
         )
-        if not (where := all_of([in_location, folders])):
+    index = server.locations_with_index[pages]
+    for _, folders, target_scope in (near for case in in_location for near in index.near(case)):
+        if not (where := all_of([in_location, (folders,)])):
             continue
         directive = replace(target_scope.blocks[0], name="the index page in location")
-        if access_rules_of(target_scope) - access_rules_of(scope):
+        if server.access_rules(target_scope) - server.access_rules(scope):
             server.fail_closed(where, LostAccessRule(directive, _INTERNAL_REDIRECT_ADVICE))
         elif _response_directives(target_scope) != _response_directives(scope) and (
             not try_files or "$uri/" in try_files.words
@@ -269,7 +273,7 @@ def fallback_of(server: ServerDraft, scope: Scope) -> tuple[Directive, Scope] | 
         if (target_scope := server.named_locations.get(target)) is not None:
             return directive, target_scope
         if directive.name == "try_files" and target.startswith("/"):
-            target_scope = server.locations.find(re.split(r"[?$]", target)[0])
+            target_scope = server.locations.find(literal_prefix(path_in(target)))
             if (
                 target_scope
                 and target_scope is not scope
@@ -281,14 +285,9 @@ def fallback_of(server: ServerDraft, scope: Scope) -> tuple[Directive, Scope] | 
     return None
 
 
-def _may_redirect_internally(directive: Directive, path: Criterion) -> bool:
-    """Return whether a `try_files` or `rewrite` may redirect requests for `path` internally."""
-    if directive.name == "try_files":
-        return True
-    skips_location_search = is_redirecting_rewrite(directive) or directive.words[2:] == ("break",)
-    return not skips_location_search and bool(
-        all_of([one_of([path]), paths_matching(directive.value)])
-    )
+def _searches_again(rewrite: Directive) -> bool:
+    """Return whether nginx looks for a location again after a `rewrite`."""
+    return not is_redirecting_rewrite(rewrite) and rewrite.words[2:] != ("break",)
 
 
 def _response_directives(scope: Scope) -> list[str]:

@@ -16,6 +16,13 @@ from typing import Final
 
 from meshlb.foreign_config.nginx.conditions import CLIENT_ADDRESS_VARIABLES
 from meshlb.foreign_config.nginx.parser import Directive
+from meshlb.foreign_config.nginx.templates import (
+    literal_prefix,
+    pieces_of,
+    sole_variable,
+    substituted,
+    variables_in,
+)
 from meshlb.foreign_config.notes import NOT_STICKY
 from meshlb.foreign_config.session_keys import (
     HOST,
@@ -32,8 +39,7 @@ from meshlb.foreign_config.session_keys import (
     keys_of_concatenation,
 )
 
-_VARIABLE: Final = re.compile(r"\$\{?(\d|\w+)\}?", re.ASCII)
-_WITH_QUERY: Final = re.compile(r"\$uri(?:\$is_args|\?)?\$(?:args|query_string)\b")
+_WITH_QUERY: Final = re.compile(r"\$uri(?:\$is_args|\?)?\$args\b")
 """Matches the path followed by the query, which is treated like `$request_uri`."""
 _TRUNCATED_VARIABLE: Final = re.compile(r"\$(?:cookie|http)_\w+[.-]\w")
 """Matches `$cookie_connect.sid`, which nginx reads as `$cookie_connect` plus the text `.sid`."""
@@ -55,10 +61,8 @@ _BUILT_IN_KEYS: Final[Mapping[str, Keys]] = {
         for name in ("fingerprint", "escaped_cert", "raw_cert")
     },
     "uri": [PATH],
-    "document_uri": [PATH],
     "request_uri": [TARGET],
     "args": [QUERY],
-    "query_string": [QUERY],
     "host": [HOST],
     # These are left out of keys: doing so separates no clients that nginx kept together.
     **dict.fromkeys(("proxy_host", "request_id", "scheme", "server_port"), ()),
@@ -97,9 +101,10 @@ class RequestVariables:
         """Return the parts of a request from which a text with variables gets its value."""
         if _TRUNCATED_VARIABLE.search(text):
             return [UNKNOWN]
-        text = _WITH_QUERY.sub("$request_uri", text)
-        parts = [self._keys_of_variable(name) for name in dict.fromkeys(_VARIABLE.findall(text))]
-        return keys_of_concatenation(parts, has_text=bool(_VARIABLE.sub("", text)))
+        text = _WITH_QUERY.sub("$request_uri", substituted(text, {}))
+        parts = [self._keys_of_variable(name) for name in dict.fromkeys(variables_in(text))]
+        has_text = any(isinstance(piece, str) for piece in pieces_of(text))
+        return keys_of_concatenation(parts, has_text=has_text)
 
     def enter(self, block: Directive) -> None:
         """Follow the directives of a `server`, `location` or `if` block that set variables."""
@@ -110,14 +115,14 @@ class RequestVariables:
                 for name in directive.words:
                     self._capture_groups([HOST], name)
             elif directive.name == "set":
-                self._keys_by_variable[directive.value[1:]] = self.keys_of(
+                self._keys_by_variable[sole_variable(directive.value)] = self.keys_of(
                     "".join(directive.words[1:])
                 )
             elif directive.name == "if":
                 self._enter_if(directive)
-            elif directive.name.startswith("set_") and directive.value.startswith("$"):
+            elif directive.name.startswith("set_") and sole_variable(directive.value):
                 # A module computes the value, as with `set_by_lua`.
-                self._keys_by_variable[directive.value[1:]] = [UNKNOWN]
+                self._keys_by_variable[sole_variable(directive.value)] = [UNKNOWN]
             elif directive.name == "rewrite" and {"permanent", "redirect"}.isdisjoint(
                 directive.words
             ):
@@ -144,7 +149,7 @@ class RequestVariables:
             if not value or (operator.startswith("~") and "(" in value):
                 tests_presence = operator != "="
         for assignment in block.find_all("set"):
-            name = assignment.value[1:]
+            name = sole_variable(assignment.value)
             new_keys = self.keys_of("".join(assignment.words[1:]))
             self._keys_by_variable[name] = keys_after_assignment(
                 self._keys_by_variable.get(name, ()), new_keys, if_found=tests_presence
@@ -159,7 +164,7 @@ class RequestVariables:
             flags = "(?i)" if test.startswith("~*") else ""
             pattern = flags + test.lstrip("~*")
             for group in (*"123456789"[: test.count("(")], *_NAMED_GROUP.findall(pattern)):
-                self._keys_by_variable[group] = [
+                self._keys_by_variable[group.lower()] = [
                     key.narrowed_to_group(pattern, group) for key in subject
                 ]
 
@@ -179,7 +184,7 @@ class RequestVariables:
         source = self.keys_of(block.value)
         lines = [entry for entry in block.block or () if entry.words]
         for line in sorted(lines, key=lambda entry: (not entry.name, entry.name == "default")):
-            if "$" in line.value:
+            if variables_in(line.value):
                 self._capture_groups(source, line.name)
                 keys = self.keys_of(line.value)
                 # A sticky rule cannot test this line's condition. That needs a note, unless the
@@ -202,7 +207,8 @@ class UpstreamKeys:
         """Keep the block, which is only searched if an upstream has a key."""
         self._block = block
         self._maps = {
-            "".join(map_block.words[1:2])[1:]: map_block for map_block in block.find_all("map")
+            sole_variable("".join(map_block.words[1:2])): map_block
+            for map_block in block.find_all("map")
         }
 
     def keys_of(self, upstream: str, text: str) -> Keys:
@@ -255,6 +261,6 @@ class UpstreamKeys:
         for chain in chains:
             chains.extend((*chain, block) for block in chain[-1].find_all("location", "if"))
             for pass_directive in chain[-1].find_all("proxy_pass", "grpc_pass"):
-                name = re.split(r"[/$]", pass_directive.value.rpartition("://")[2])[0]
+                name = literal_prefix(pass_directive.value.rpartition("://")[2]).partition("/")[0]
                 by_upstream.setdefault(name or "$", []).append(chain)
         return by_upstream

@@ -37,6 +37,7 @@ from meshlb.foreign_config.nginx.directives import as_lost_rule, report_left_ove
 from meshlb.foreign_config.nginx.parser import Directive
 from meshlb.foreign_config.nginx.pools import HttpBlock
 from meshlb.foreign_config.nginx.syntax import Scope
+from meshlb.foreign_config.nginx.templates import substituted, variables_in
 from meshlb.foreign_config.notes import CLOSED, Notes
 from meshlb.foreign_config.routing.criteria import ALWAYS, NEVER, Condition, all_of, negated
 from meshlb.foreign_config.routing.header_fields import apply_nginx_directive, merge
@@ -97,7 +98,6 @@ _SIGN_IN_ADVICE: Final = (
 
 _SERVICE_URL: Final = re.compile(r"(https?)://([^/$]+)(/[^$]*)?")
 """Matches the URL of a `proxy_pass`; the groups are the scheme, the host and the path, if any."""
-_IN_BRACES: Final = re.compile(r"\$\{(\w+)\}(?!\w)")
 _SCHEME: Final = r"\$(?:pass_access_)?scheme\b"
 _HOST: Final = r"\$(?:(?:best_http_|http_)?host|server_name)\b"
 _REQUEST_URI: Final = r"\$(?:request_uri|uri\$is_args\$args)\b"
@@ -231,7 +231,7 @@ def _read_auth_basic(scope: Scope, directive: Directive, http: HttpBlock) -> Opt
     """Return the options for a file of users; if it cannot be read, the route refuses everybody."""
     realm = directive.value
     file = scope.use_value("auth_basic_user_file")
-    if not file or "$" in realm + file:
+    if not file or variables_in(realm + file):
         http.add_lost_rule(directive, _NO_USER_FILE_ADVICE)
         return {}
     # A snippet is from an annotation of an Ingress, whose author must not make the node open files.
@@ -267,7 +267,7 @@ def _read_auth_request(scope: Scope, directive: Directive, server: ServerAccess)
     url = _SERVICE_URL.fullmatch(
         _expand_in_subrequest(proxy_pass.value, location, server) if location and proxy_pass else ""
     )
-    if location is None or proxy_pass is None or url is None or "$" in directive.text:
+    if location is None or proxy_pass is None or url is None or variables_in(directive.text):
         http.add_lost_rule(directive, _NO_SERVICE_ADVICE)
         return {}
 
@@ -277,7 +277,9 @@ def _read_auth_request(scope: Scope, directive: Directive, server: ServerAccess)
         http.lost_rules += filter(None, map(as_lost_rule, location.peek("proxy_ssl_crl")))
     # Work out the path that the service gets. `url[3]` is the path in `proxy_pass`, if any.
     path = directive.words[0]
-    if "$" in proxy_pass.value:  # With a variable, that path replaces all of the requested one.
+    if variables_in(
+        proxy_pass.value
+    ):  # With a variable, that path replaces all of the requested one.
         path = url[3] or path
     elif url[3] is not None:  # Without one, it replaces only the location's prefix.
         path = url[3] + path.removeprefix("".join(location.blocks[0].words[-1:]))
@@ -309,7 +311,7 @@ def _read_auth_request(scope: Scope, directive: Directive, server: ServerAccess)
 
 def _expand_in_subrequest(text: str, location: Scope, server: ServerAccess) -> str:
     """Return the value of a text in a subrequest to `location`; empty if it has several."""
-    if "$" not in text:
+    if not variables_in(text):
         return text
     # This is a copy, so that the assignments below do not affect the main request.
     variables = server.variables.branch(())
@@ -443,9 +445,8 @@ def _is_diverted(location: Directive, requested_path: str, sent_path: str) -> bo
         except ExpressionError:
             return True
         if groups is not None:
-            target = directive.words[1]
-            for number, group in enumerate(groups[:9], 1):
-                target = target.replace(f"${number}", group.decode(errors="replace"))
+            texts = (group.decode(errors="replace") for group in groups)
+            target = substituted(directive.words[1], dict(zip("123456789", texts, strict=False)))
             # After `break`, nginx sends the new path, whichever one `proxy_pass` names.
             return directive.words[2:] != ("break",) or target.removesuffix("?") != sent_path
     return False
@@ -511,7 +512,7 @@ def _read_sign_in(
     if (location := named_locations.get(target)) is not None:
         return_directive = location.blocks[0].find_last("return")
         target = "" if return_directive is None else "".join(return_directive.words[-1:])
-    elif target.startswith("/") and "$" not in target:
+    elif target.startswith("/") and not variables_in(target):
         # `rd` tells the login page which path the client asked for.
         target += ("&" if "?" in target else "?") + "rd={path}"
     if sign_in := sign_in_of(target):
@@ -527,7 +528,7 @@ def auth_path_of(path: str) -> str:
 
 def with_placeholders(url: str) -> str:
     """Replace nginx's variables in a login URL with meshlb's placeholders, where these exist."""
-    url = _IN_BRACES.sub(r"$\1", url)
+    url = substituted(url, {})
     for variable, placeholder in _PLACEHOLDERS.items():
         url = re.sub(variable, placeholder, url)
     return url
@@ -541,4 +542,4 @@ def sign_in_of(url: str) -> str:
         url = url.replace("?", "/?", 1) if "?" in url else f"{url}/"
     url = _OWN_ORIGIN.sub("", url)  # A URL on the same site becomes a path.
     is_valid = is_valid_option("listener.*.routes.*.auth.sign_in", url)
-    return url if is_valid and "$" not in url else ""
+    return url if is_valid and not variables_in(url) else ""

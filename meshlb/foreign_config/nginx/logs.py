@@ -16,6 +16,7 @@ from meshlb.foreign_config.draft import ListenerDraft, Options, is_valid_option
 from meshlb.foreign_config.nginx.locations import all_locations_in
 from meshlb.foreign_config.nginx.parser import Directive
 from meshlb.foreign_config.nginx.syntax import Scope
+from meshlb.foreign_config.nginx.templates import variables_in
 from meshlb.foreign_config.notes import HARMLESS, Notes
 from meshlb.text.host_port import with_scheme
 
@@ -87,7 +88,9 @@ def _lowest_logged_status(http: Directive, variable: str) -> int | None:
     )
     rows = {} if status_map is None else {row.name: row.value for row in status_map.block or ()}
     patterns = {key.lstrip("~*"): value for key, value in rows.items() if key.startswith("~")}
-    if any("$" in value for value in rows.values()) or not all(map(_is_simple_regex, patterns)):
+    if any(variables_in(value) for value in rows.values()) or not all(
+        map(_is_simple_regex, patterns)
+    ):
         return None
 
     def is_logged(status: str) -> bool:

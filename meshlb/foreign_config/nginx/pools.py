@@ -37,6 +37,7 @@ from meshlb.foreign_config.nginx.directives import LostAccessRule, advice_for
 from meshlb.foreign_config.nginx.key_variables import RequestVariables, UpstreamKeys
 from meshlb.foreign_config.nginx.parser import Directive
 from meshlb.foreign_config.nginx.syntax import Scope
+from meshlb.foreign_config.nginx.templates import sole_variable, variables_in
 from meshlb.foreign_config.no_effect import has_no_effect
 from meshlb.foreign_config.notes import (
     NO_COUNTERPART,
@@ -148,7 +149,7 @@ def _set_old_proxy(
             ]
             flags = [flag for flag in directive.words[2:] if not flag.startswith("expires=")]
             flags += [f"Max-Age={rules[0]['ttl']:.0f}"] if "ttl" in rules[0] else []
-            attributes = "; ".join(flag for flag in flags if "$" not in flag) or "Path=/"
+            attributes = "; ".join(flag for flag in flags if not variables_in(flag)) or "Path=/"
             if not adopt_old_cookie(
                 pool, rules[0], cookie_values, part="whole", attributes=attributes
             ):
@@ -280,7 +281,7 @@ def _read_upstream_directive(
             new_rules = [_cookie_rule(flags)]
             if any(flag.startswith("path=") and flag != "path=/" for flag in flags):
                 draft.notes.add_for_line(directive, "the cookie is valid for all paths of its host")
-            if "$" in directive.text or "expires=max" in flags:
+            if variables_in(directive.text) or "expires=max" in flags:
                 advice = "variables and `expires=max` are left out: see the options of `sticky`"
                 draft.notes.add_for_line(directive, advice)
         case ("queue", _, *flags):
@@ -428,6 +429,7 @@ class HttpBlock:
         defaults: receives the defaults of nginx that differ in meshlb.
         directory: the folder to which file names are relative.
         upstreams: the `upstream` blocks by name.
+        maps: the `geo` and `map` blocks, by the lower-case name of their variable.
         lost_rules: the access rules of the current block that could not be converted, until routes
             are added that refuse their requests.
         module_variables: the variables that modules and named regex groups set outside of servers.
@@ -443,6 +445,11 @@ class HttpBlock:
         self.directory = directory
         self.is_snippet = draft.is_part
         self.upstreams = {upstream.value: upstream for upstream in http.find_all("upstream")}
+        self.maps = {
+            sole_variable(block.words[-1]).lower(): block
+            for block in http.find_all("geo", "map")
+            if block.words
+        }
         self.lost_rules: list[LostAccessRule] = []
         self.module_variables = frozenset(module_variables_in(http))
         self.zones = limits_by_zone(http)

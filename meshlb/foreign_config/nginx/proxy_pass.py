@@ -15,7 +15,7 @@ from meshlb.foreign_config.nginx.internal_redirects import (
     locations_for_target,
     refuse_if_target_restricted,
 )
-from meshlb.foreign_config.nginx.locations import location_regex, paths_matching
+from meshlb.foreign_config.nginx.locations import location_regex
 from meshlb.foreign_config.nginx.logins import AccessBranches
 from meshlb.foreign_config.nginx.parser import Directive
 from meshlb.foreign_config.nginx.redirects import is_redirecting_rewrite
@@ -23,6 +23,12 @@ from meshlb.foreign_config.nginx.rewrite_script import APPROXIMATE_ADVICE, PATH_
 from meshlb.foreign_config.nginx.route_options import proxy_options
 from meshlb.foreign_config.nginx.server_draft import ServerDraft
 from meshlb.foreign_config.nginx.syntax import Scope
+from meshlb.foreign_config.nginx.templates import (
+    path_in,
+    substituted,
+    variables_in,
+    without_query_variable,
+)
 from meshlb.foreign_config.routing.criteria import (
     ALWAYS,
     Case,
@@ -53,8 +59,6 @@ _FILES_AND_NEW_PATH_ADVICE: Final = (
     "a route cannot try files and then change the path, so the backend gets these requests: write "
     "a route with `files` for the paths of the files"
 )
-_QUERY: Final = re.compile(r"(?:\$is_args|\?)\$(?:args|query_string)\Z")
-"""Matches the query at the end of a URL, which backends get anyway."""
 
 _BACKEND_URL: Final = re.compile(
     r"(https?|grpcs?)://(unix:/[^:$]+|[^/$]+):?(/(?:[^$]|\$\d)*|\$\d)?(\$(?:request_)?uri)?"
@@ -122,9 +126,8 @@ def read_proxy_pass(
         server.http.notes.add_for_line(pass_directive, APPROXIMATE_ADVICE)
 
     for where, target in targets:
-        if (
-            re.fullmatch(r"(?:\w+://)?(?:/.*|\$request_uri)?", target)
-            and "$" in pass_directive.value
+        if re.fullmatch(r"(?:\w+://)?(?:/.*|\$request_uri)?", target) and variables_in(
+            pass_directive.value
         ):
             # The variable is empty for these requests, so their URL has no host.
             server.add_route(all_of([in_location, where]), refusal_option(502), *location_chain)
@@ -158,7 +161,7 @@ def _add_backend_routes(
     module = pass_directive.name.removesuffix("pass")
     if module == "grpc_" and "://" not in target:
         target = f"grpc://{target}"
-    url = _BACKEND_URL.fullmatch(_QUERY.sub("", target))
+    url = _BACKEND_URL.fullmatch(without_query_variable(target)[0])
     pool = None
     if url is not None:
         has_tls = url[1] in ("https", "grpcs")
@@ -166,7 +169,7 @@ def _add_backend_routes(
         pool = server.http.pool_for(pass_directive.place, url[2], tls, http2=module == "grpc_")
     if url is None or pool is None:
         advice = "write a route for each value of the variable: each has one pool; left out"
-        if "$" not in target:
+        if not variables_in(target):
             advice = invalid_address_advice(target)
         server.http.notes.add_route_lost(pass_directive, advice)
         server.add_route(in_location, refusal_option(NOT_FOUND), *location_chain)
@@ -245,8 +248,8 @@ def _backend_paths(
             server.http.notes.add_for_line(rewrite, _OTHER_LOCATION_ADVICE)
 
     path = url[3] or ""
-    has_groups = "$" in path
-    keeps_query = _QUERY.search(target) is not None
+    has_groups = bool(variables_in(path))
+    keeps_query = without_query_variable(target)[1]
     if (has_groups or url[4] == "$uri") and not keeps_query:
         server.http.notes.add_for_line(pass_directive, _QUERY_DROPPED_ADVICE)
 
@@ -255,7 +258,7 @@ def _backend_paths(
         if path.rstrip("/"):
             server.http.notes.add_for_line(pass_directive, _REWRITTEN_AGAIN_ADVICE)
         return [*_path_changes(server, scope, pass_directive, path if has_groups else None)]
-    if "$" in pass_directive.value and (path or url[4]) and not has_groups:
+    if variables_in(pass_directive.value) and (path or url[4]) and not has_groups:
         if keeps_query and any("?" in "".join(each.words[1:2]) for each in rewrites):
             server.http.notes.add_for_line(pass_directive, _REWRITTEN_AGAIN_ADVICE)
         return [(ALWAYS, _whole_path_change(server, pass_directive, url, keeps_query=keeps_query))]
@@ -321,7 +324,7 @@ def _path_changes(
         else:
             yield expression.condition, options
 
-    if uri is not None and "$" in uri:  # It refers to groups in the regex of the location.
+    if uri is not None and variables_in(uri):  # It refers to groups in the regex of the location.
         options = None if regex is None else regex.rewrite_to(uri)
         uri = None
         if options is not None:
@@ -360,22 +363,18 @@ def _is_changed_again(
     if uri not in (None, "".join(location.words[-1:])) and not location.find_last("break"):
         return True
     new_path = one_of([Criterion("path", _sample_path(rewrite), is_exact=True)])
-    server.count_steps(len(location.block or ()))
-    return any(
-        other is not rewrite and all_of([new_path, paths_matching(other.value)])
-        for other in location.find_all("rewrite")
-    )
+    return any(other is not rewrite for other in server.rewrites_for(location, new_path))
 
 
 def _sample_path(rewrite: Directive) -> str:
     """Return a sample of the new path of a `rewrite`; any text will do for the groups."""
-    return re.sub(r"\$\{?\d\}?", "x", "".join(rewrite.words[1:2]).partition("?")[0])
+    return substituted(path_in("".join(rewrite.words[1:2])), dict.fromkeys("123456789", "x"))
 
 
 def _skips_location_search(scope: Scope, rewrite: Directive) -> bool:
     """Return whether a `break` keeps the requests of a `rewrite` in their location."""
     flags = rewrite.words[2:]
-    return flags == ("break",) or (bool(scope.use_own("break")) and not flags)
+    return flags == ("break",) or (not flags and bool(scope.use_own("break")))
 
 
 def _leaves_location(server: ServerDraft, scope: Scope, rewrite: Directive) -> bool:
@@ -408,12 +407,11 @@ def _rewrite_to_fallback(target: str) -> Options | None:
 
     None means that a route cannot express it.
     """
-    path = re.sub(r"(?:\$is_args|[?&])\$(?:args|query_string)\Z", "", target)
+    path, keeps_query = without_query_variable(target)
     expression = path_expression("^(/.*)")
     assert expression is not None
     # `try_files` drops the query unless `target` repeats it. In a rewrite, a final `?` does that.
-    ending = "?" if path == target else ""
-    return expression.rewrite_to(re.sub(r"\$uri\b", "$1", path) + ending)
+    return expression.rewrite_to(substituted(path, {"uri": "$1"}) + ("" if keeps_query else "?"))
 
 
 def _strip_option(prefix: str) -> Options:

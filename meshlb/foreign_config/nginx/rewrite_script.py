@@ -21,7 +21,6 @@ import re
 from dataclasses import replace
 from typing import Final
 
-from meshlb.core.expressions import path_expression_of
 from meshlb.foreign_config.draft import (
     HOW_TO_REFUSE_ADVICE,
     NOT_FOUND,
@@ -52,6 +51,7 @@ from meshlb.foreign_config.nginx.redirects import (
 from meshlb.foreign_config.nginx.route_options import ADD_HEADER_DIRECTIVES, set_response_headers
 from meshlb.foreign_config.nginx.server_draft import UNCONDITIONAL, ServerDraft
 from meshlb.foreign_config.nginx.syntax import MISSING_FILE_ADVICE, Scope
+from meshlb.foreign_config.nginx.templates import path_in, sole_variable, variables_in
 from meshlb.foreign_config.notes import NO_COUNTERPART
 from meshlb.foreign_config.routing.criteria import (
     ALWAYS,
@@ -59,9 +59,11 @@ from meshlb.foreign_config.routing.criteria import (
     Condition,
     all_of,
     any_of,
+    intersect_cases,
     negated,
 )
 from meshlb.foreign_config.routing.expressions import path_expression
+from meshlb.foreign_config.routing.ordered_rules import CaseIndex
 
 BREAKS_MAX: Final = 16
 """The most criteria for the requests that skip the rest of a block after a `break`. Beyond the
@@ -152,7 +154,7 @@ def _note_rewrites_out_of_order(server: ServerDraft, location: Directive) -> Non
     The routes that answer come first, and those of the backend then make all changes of the path.
     """
     has_break = False
-    earlier_rewrites = list[Directive]()
+    earlier_rewrites = CaseIndex[Directive]()
     for line in location.block or ():
         if line.name == "break" or (line.name == "if" and "break" in line.child_names):
             has_break = True
@@ -160,21 +162,15 @@ def _note_rewrites_out_of_order(server: ServerDraft, location: Directive) -> Non
             if has_break:
                 server.http.notes.add_for_line(line, _IGNORED_BREAK_ADVICE)
             if line.words[2:] != ("break",):  # `_stopped_by` handles that flag.
-                earlier_rewrites.append(line)
+                for case in paths_matching(line.value):
+                    earlier_rewrites.append(case, line)
         elif line.name in ("return", "rewrite"):
-            server.count_steps(len(earlier_rewrites))
-            for rewrite in earlier_rewrites:
-                # After a `rewrite` without a flag, nginx carries out a `return` too.
-                if rewrite.words[2:] if line.name == "return" else _may_overlap(rewrite, line):
-                    server.http.notes.add_route_lost(rewrite, _ANSWERED_LATER_ADVICE)
-
-
-def _may_overlap(*rewrites: Directive) -> bool:
-    """Return whether one path may match two `rewrite`s, judging by their literal prefixes."""
-    expressions = (path_expression(rewrite.value) for rewrite in rewrites)
-    prefixes = (path_expression_of(each.text).beginning if each else b"" for each in expressions)
-    shorter, longer = sorted(prefixes, key=len)
-    return longer.startswith(shorter)
+            for case in paths_matching(line.value) if line.name == "rewrite" else ALWAYS:
+                for *_, rewrite in earlier_rewrites.near(case):
+                    server.count_steps(1)
+                    # After a `rewrite` without a flag, nginx carries out a `return` too.
+                    if line.name == "rewrite" or rewrite.words[2:]:
+                        server.http.notes.add_route_lost(rewrite, _ANSWERED_LATER_ADVICE)
 
 
 def _test_to_use(server: ServerDraft, if_block: Directive, test: IfCondition) -> IfCondition:
@@ -234,11 +230,14 @@ def _read_line(
     server.
     """
     block = scope.blocks[0]
-    if line.name.startswith("set") and line.value.startswith("$"):
+    if line.name.startswith("set") and sole_variable(line.value):
         # A module's directive, such as `set_by_lua`, assigns an undefined and so unknown variable.
         text = "".join(line.words[1:]) if line.name == "set" else f"${line.name}"
         server.variables.assign(line.value, text, test)
-        if line.value in ("$args", "$limit_rate"):  # Setting these changes what nginx does.
+        if sole_variable(line.value) in (
+            "args",
+            "limit_rate",
+        ):  # Setting these changes what nginx does.
             server.http.notes.add_for_line(line, NO_COUNTERPART)
         return False
     if line.name not in SCRIPT_DIRECTIVES and block.name != "if":
@@ -260,7 +259,7 @@ def _read_line(
         where = possible_cases(all_of([where, paths]))
         # A new path such as `/home/$remote_user/$1` confines each client to its own part.
         # Each variable is wrapped in a condition only so that its name can be judged.
-        variable_names = re.findall(r"\$\{?(\w+)", target.partition("?")[0])
+        variable_names = variables_in(path_in(target))
         if depends_on_client(
             any_of(unknown_condition(name) for name in variable_names if "_" in name),
             definitely=True,
@@ -273,9 +272,11 @@ def _read_line(
             refuse_if_target_restricted(
                 server, line, target, scope if scope.handling_block else server.scope, where
             )
-        # Later directives see the new path, unless a flag ends the script of a location.
-        if not line.words[2:] or scope.handling_block is None:
-            server.variables.assign("uri", target.partition("?")[0], test.narrowed_to(paths))
+        # Later directives see the new path. After a flag, only a server's locations still follow.
+        if not line.words[2:]:
+            server.variables.assign("uri", path_in(target), test.narrowed_to(paths))
+        elif scope.handling_block is None:
+            server.final_paths.append((path_in(target), test.narrowed_to(paths)))
         if scope is server.scope:
             server.http.notes.add_route_lost(line, PATH_UNCHANGED_ADVICE)
     if block.name != "if" or (line.name == "break" and certain_cases(test.strict) == test.strict):
@@ -379,10 +380,13 @@ def _read_response(
     if set(test.strict) != set(where):  # The routes may not match the same requests as nginx did.
         is_approximated = where == test.approximate
         # These are the cases that nginx may have matched, and that no route above covers.
+        covered = CaseIndex((case, None) for case in where)
+        routed_cases = set(where)
         uncovered = [
             case
             for case in possible_cases(test.strict)
-            if (case,) not in (all_of([(case,), (routed,)]) for routed in where)
+            if case not in routed_cases
+            and all(intersect_cases(case, routed) != [case] for _, routed, _ in covered.near(case))
         ]
         if is_access_rule and uncovered:
             advice = APPROXIMATE_ADVICE if is_approximated else HOW_TO_REFUSE_ADVICE

@@ -15,7 +15,6 @@ force; its `use_…` methods also mark them as converted, so that they get no no
 piece of nginx configuration in an annotation of a Kubernetes Ingress.
 """
 
-import re
 from collections.abc import Sequence
 from typing import Final
 
@@ -42,7 +41,6 @@ from meshlb.foreign_config.nginx.internal_redirects import (
     refuse_if_target_restricted,
 )
 from meshlb.foreign_config.nginx.locations import LocationRule, all_locations_in
-from meshlb.foreign_config.nginx.parser import Directive
 from meshlb.foreign_config.nginx.proxy_pass import read_proxy_pass
 from meshlb.foreign_config.nginx.rewrite_script import SCRIPT_DIRECTIVES, read_script
 from meshlb.foreign_config.nginx.route_options import (
@@ -52,6 +50,7 @@ from meshlb.foreign_config.nginx.route_options import (
 )
 from meshlb.foreign_config.nginx.server_draft import UNCONDITIONAL, RouteDraft, ServerDraft
 from meshlb.foreign_config.nginx.syntax import Scope
+from meshlb.foreign_config.nginx.templates import path_in, variables_in
 from meshlb.foreign_config.notes import DASHBOARD_ADVICE, ROUTE_LOST
 from meshlb.foreign_config.routing.criteria import ALWAYS, NEVER, Condition, Criterion, one_of
 
@@ -98,8 +97,7 @@ def read_routes(server: ServerDraft) -> Sequence[RouteDraft]:
         )
         if trusts_proxies and scope.use_value("real_ip_recursive") != "on":
             server.http.defaults["real_ip_recursive off"] = _REAL_IP_RECURSIVE_ADVICE
-        if scope.blocks[0].find_last("internal"):
-            _note_internal(server, scope.blocks[0])
+    _note_internal_locations(server)
     for directive in server.scope.use_all("alias"):
         server.http.notes.add_for_line(directive, "move it into a location, as nginx demands")
 
@@ -115,6 +113,8 @@ def read_routes(server: ServerDraft) -> Sequence[RouteDraft]:
     else:
         # Each location starts with the variables as the server's script has left them.
         server_variables = server.variables
+        for path, where in reversed(server.final_paths):  # The first one that matches wins.
+            server_variables.assign("uri", path, where)
         for rule in server.location_rules:
             # In these variables nginx has another client address than routes would test.
             differing = differing_address_variables(rule.scope, server.listener.options)
@@ -205,7 +205,7 @@ def _serve_files(server: ServerDraft, scope: Scope, in_location: Condition) -> b
     # some of the files.
     if server.http.is_snippet or server.has_unknown_paths:
         return False
-    options = nginx_files.static_file_options(scope)
+    options = nginx_files.static_file_options(scope, server.locations, server.scope)
     if options is None:
         return False
     # These are (condition, login or refusal) pairs; there are none if everybody is refused.
@@ -254,8 +254,8 @@ def _read_handler(server: ServerDraft, in_location: Condition, location_chain: l
         if target.startswith("/"):  # Unlike a named location, this changes the request's path.
             path_changed_by = fallback_directive
             refuse_if_server_refuses(server, fallback_directive, target, in_location)
-            path = re.split(r"\?|\$is_args", target)[0]
-            if "$" in path or server.has_unknown_paths:
+            path = path_in(target)
+            if variables_in(path) or server.has_unknown_paths:
                 # Another location than `scope` may get the request.
                 refuse_if_target_restricted(server, fallback_directive, target, scope, in_location)
             server.variables.assign("uri", path, UNCONDITIONAL)
@@ -327,21 +327,14 @@ def _note_unserved(server: ServerDraft, scope: Scope) -> None:
         server.http.notes.add_route_lost(location, _advice_on_files(server))
 
 
-def _note_internal(server: ServerDraft, location: Directive) -> None:
-    """Add a note on a location that applications use through X-Accel-Redirect."""
-    path = "".join(location.words[-1:])
+def _note_internal_locations(server: ServerDraft) -> None:
+    """Add a note on each location that applications use through X-Accel-Redirect."""
+    blocks = [scope.blocks[0] for scope in (server.scope, *all_locations_in(server.scope))]
     # Internal locations for error pages and for subrequests have another purpose.
-    error_page_paths = {
-        directive.words[-1] for directive in server.scope.peek("error_page") if directive.words
-    }
-    subrequest_paths = {
-        directive.value
-        for scope in (server.scope, *all_locations_in(server.scope))
-        for directive in scope.blocks[0].find_all("auth_request", "mirror")
-    }
-    if path not in error_page_paths | subrequest_paths and any(
-        location.find_all("alias", "root", "proxy_pass")
-    ):
-        server.http.notes.add(
-            location.place, f"{location.text}, internal", ROUTE_LOST + _X_ACCEL_ADVICE
-        )
+    known_paths = {page.words[-1] for page in server.scope.peek("error_page") if page.words}
+    known_paths |= {each.value for it in blocks for each in it.find_all("auth_request", "mirror")}
+    for block in blocks:
+        is_served = any(block.find_all("alias", "root", "proxy_pass"))
+        if block.find_last("internal") and is_served and known_paths.isdisjoint(block.words[-1:]):
+            advice = ROUTE_LOST + _X_ACCEL_ADVICE
+            server.http.notes.add(block.place, f"{block.text}, internal", advice)

@@ -24,6 +24,7 @@ from typing import Final
 from meshlb.foreign_config.draft import ListenerDraft, Options
 from meshlb.foreign_config.nginx import files as nginx_files
 from meshlb.foreign_config.nginx.access import (
+    access_rules_of,
     differing_address_variables,
     forgeable_address_criteria,
 )
@@ -42,8 +43,10 @@ from meshlb.foreign_config.nginx.locations import (
     Locations,
     locations_of,
     named_locations,
+    paths_matching,
 )
 from meshlb.foreign_config.nginx.logins import AccessBranches, ServerAccess, leads_to_sign_in
+from meshlb.foreign_config.nginx.parser import Directive
 from meshlb.foreign_config.nginx.pools import HttpBlock
 from meshlb.foreign_config.nginx.shared_limits import PoolTimeouts
 from meshlb.foreign_config.nginx.syntax import Scope
@@ -54,8 +57,10 @@ from meshlb.foreign_config.routing.criteria import (
     Condition,
     TooManyCasesError,
     all_of,
+    intersect_cases,
     one_of,
 )
+from meshlb.foreign_config.routing.ordered_rules import CaseIndex
 from meshlb.foreign_config.source import SourceLine
 from meshlb.records import dataclass
 
@@ -111,6 +116,15 @@ class ServerDraft:
     """The server's error pages, by status."""
     location_rules: Sequence[LocationRule] = field(init=False)
     """The requests that each location gets, in the order in which nginx tries the locations."""
+    rules_by_path: CaseIndex[int] = field(init=False)
+    """The indexes in `location_rules`, by the cases of each rule."""
+    locations_with_index: dict[tuple[str, ...], CaseIndex[Scope]] = field(default_factory=dict)
+    """By names of index pages: the locations that may get them, by the folders of these pages."""
+    _rewrites: dict[int, CaseIndex[Directive]] = field(default_factory=dict)
+    _access_rules: dict[int, set[tuple[str, ...]]] = field(default_factory=dict)
+    """The `rewrite`s and the access rules of each block, by its id."""
+    final_paths: list[tuple[str, IfCondition]] = field(default_factory=list)
+    """The new paths of the `rewrite`s that end the server's script, each with its requests."""
     steps: int = 0
     """The work done so far; see `SNIPPET_STEPS_MAX`."""
     has_unknown_paths: bool = field(init=False)
@@ -132,6 +146,9 @@ class ServerDraft:
             # The `server` block itself handles the requests that match no location.
             default_scope = replace(self.scope, handling_block=self.scope.blocks[0])
             self.location_rules = [*self.location_rules, LocationRule(ALWAYS, default_scope)]
+        self.rules_by_path = CaseIndex(
+            (case, index) for index, rule in enumerate(self.location_rules) for case in rule.where
+        )
         self.has_unknown_paths = not all(certain_cases(rule.where) for rule in self.location_rules)
 
         # In these variables nginx has another client address than routes would test.
@@ -141,7 +158,7 @@ class ServerDraft:
         # values.
         overwritten = self.http.module_variables.union(module_variables_in(self.scope.blocks[0]))
         self.variables = Variables(
-            self.scope.blocks[-1], self.constant_variables, differing, work_budget, overwritten
+            self.http.maps, self.constant_variables, differing, work_budget, overwritten
         )
 
     @property
@@ -154,6 +171,27 @@ class ServerDraft:
         if not self.http.is_snippet:
             constants["server_name"] = name.lower().removeprefix(".")
         return constants
+
+    def access_rules(self, scope: Scope) -> set[tuple[str, ...]]:
+        """Return `access_rules_of` a block of this server, which are worked out only once."""
+        if id(scope.blocks[0]) not in self._access_rules:
+            self._access_rules[id(scope.blocks[0])] = access_rules_of(scope)
+        return self._access_rules[id(scope.blocks[0])]
+
+    def rewrites_for(self, block: Directive, where: Condition) -> list[Directive]:
+        """Return the `rewrite`s of a block that may match the requests which meet `where`."""
+        if id(block) not in self._rewrites:
+            self._rewrites[id(block)] = CaseIndex(
+                (case, rewrite)
+                for rewrite in block.find_all("rewrite")
+                for case in paths_matching(rewrite.value)
+            )
+        return [
+            rewrite
+            for case in where
+            for _, paths, rewrite in self._rewrites[id(block)].near(case)
+            if intersect_cases(case, paths)
+        ]
 
     def count_steps(self, steps: int) -> None:
         """Count work, and raise `TooManyCasesError` if a snippet needs too much."""
@@ -168,7 +206,9 @@ class ServerDraft:
         )
         # These two kinds of `error_page` are converted elsewhere, but not marked there.
         for error_page in scope.peek("error_page"):
-            sends_file = not self.http.is_snippet and nginx_files.error_page_file(error_page, scope)
+            sends_file = not self.http.is_snippet and nginx_files.error_page_file(
+                error_page, self.locations, self.scope
+            )
             if sends_file or leads_to_sign_in(scope, error_page):
                 scope.usage.take_all(error_page)
 
@@ -236,7 +276,11 @@ class ServerDraft:
 
     def error_pages_for(self, scope: Scope) -> Options:
         """Return the error pages of `scope`, by status; an Ingress snippet may name no files."""
-        return {} if self.http.is_snippet else nginx_files.error_pages_for(scope)
+        return (
+            {}
+            if self.http.is_snippet
+            else nginx_files.error_pages_for(scope, self.locations, self.scope)
+        )
 
     def files_before_backend(self, scope: Scope) -> Options:
         """Return the options for files that are tried before a backend; none for a snippet."""

@@ -43,6 +43,7 @@ from meshlb.foreign_config.nginx.pools import (
 )
 from meshlb.foreign_config.nginx.shared_limits import PoolTimeouts
 from meshlb.foreign_config.nginx.syntax import Scope
+from meshlb.foreign_config.nginx.templates import variables_in
 from meshlb.foreign_config.notes import ROUTE_LOST
 from meshlb.foreign_config.source import SourceLine
 from meshlb.model import WEIGHT_MAX, Address
@@ -311,7 +312,7 @@ class _StreamReader:
         }
 
         # nginx hashes the split's key. If that is the address, a client keeps its pool.
-        variables = set(re.findall(r"\$\{?(?:binary_)?(\w+)", split.words[0]))
+        variables = {name.removeprefix("binary_") for name in variables_in(split.value)}
         if variables == {"remote_addr"} or any("sticky" in pool.options for pool in pools):
             for pool in pools:
                 pool.options.setdefault("sticky", [{"by": "source-ip"}])

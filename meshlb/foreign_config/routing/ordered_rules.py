@@ -10,10 +10,13 @@ whatever the caller uses to describe what a route does with its requests.
 """
 
 import re
+import sys
+from bisect import bisect_left, insort
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import replace
 from typing import Final
 
+from meshlb.core.expressions import path_expression_of
 from meshlb.core.protocols.http.path_patterns import is_pattern
 from meshlb.foreign_config.routing.criteria import (
     CASES_MAX,
@@ -41,40 +44,47 @@ class CaseIndex[Value]:
 
     def __init__(self, entries: Iterable[tuple[Case, Value]] = ()) -> None:
         self._entries: list[tuple[Case, Value]] = []
-        self._numbers: dict[str, dict[str, list[int]]] = {}
-        """The indexes in `_entries` by host, and by first segment of the path; "" is for any."""
+        self._paths: dict[str, list[tuple[str, int]]] = {}
+        """By host, with "" for any: the sorted beginnings of paths, with indexes in `_entries`."""
         for case, value in entries:
             self.append(case, value)
 
     def append(self, case: Case, value: Value) -> None:
         """Add a case at the end of the list."""
-        host, segment = _index_keys(case)
-        self._numbers.setdefault(host, {}).setdefault(segment, []).append(len(self._entries))
+        host, beginning = _index_keys(case)
+        insort(self._paths.setdefault(host, []), (beginning, len(self._entries)))
         self._entries.append((case, value))
 
     def near(self, case: Case, start: int = 0) -> list[tuple[int, Case, Value]]:
         """Return the numbered entries, from the index `start` on, that may overlap `case`."""
-        host, segment = _index_keys(case)
+        host, beginning = _index_keys(case)
+        tables = [self._paths.get(key, []) for key in (host, "")] if host else self._paths.values()
+        # Two paths can overlap only if the beginning of one is a prefix of the other's.
+        ranges = [(beginning[:size], f"{beginning[:size]}\0") for size in range(len(beginning))]
+        ranges.append((beginning, beginning + chr(sys.maxunicode)))
         numbers = (
             number
-            for by_segment in _values_for(self._numbers, host)
-            for bucket in _values_for(by_segment, segment)
-            for number in bucket
+            for table in tables
+            for low, high in ranges
+            for _, number in table[bisect_left(table, (low,)) : bisect_left(table, (high,))]
             if number >= start
         )
         return [(number, *self._entries[number]) for number in sorted(numbers)]
 
 
 def _index_keys(case: Case) -> tuple[str, str]:
-    """Return the host and the first segment of all paths of a case; "" if there are several."""
-    host, path, _ = _host_path_of(case)
-    segment = re.match(r"/([^/*%]+)(?:/|$)", path.lower())
-    return "" if "*" in host else host, segment[1] if segment else ""
-
-
-def _values_for[Value](table: dict[str, Value], key: str) -> Iterable[Value]:
-    """Return the values at `key` and at "", which stands for any key."""
-    return [table[each] for each in (key, "") if each in table] if key else table.values()
+    """Return the host of a case, or "" for several, and the lower-case beginning of its paths."""
+    host, path, is_exact = _host_path_of(case)
+    # With a final slash, `/a` is not taken for a prefix of `/ab`.
+    path = f"{path.rstrip('/')}/" if is_exact or (path and "*" not in path) else path
+    beginnings = [
+        path_expression_of(criterion.value).beginning.decode(errors="ignore").rstrip("/")
+        for criterion in case
+        if criterion.option == "path_regex" and criterion.is_positive
+    ]
+    # Cut off wildcards, and whatever has other spellings.
+    beginnings = [re.split(r"[^!-~]|[*%]|/[/.]", each.lower())[0] for each in (path, *beginnings)]
+    return "" if "*" in host else host, max(beginnings, key=len)
 
 
 class OrderedRules[Target]:

@@ -31,3 +31,31 @@ def test_each_further_customer_of_a_frontend_costs_the_same(rules: str) -> None:
 
     few, more, most = map(steps, (10, 40, 70))
     assert (most - more) / (more - few) < 1.01
+
+
+PASS = "proxy_pass http://10.0.0.1;"
+NGINX_SHAPES = {
+    "names": ("server {{ server_name {0}; location / {{ {1} }} }}", "a%d.test *.a%d.test "),
+    "files": ("server {{ root /tmp; error_page 500 /a.html; {0} }}", "location /%d/%d/ { }"),
+    "locations": ("server {{ {0} }}", f"location /a%d/ {{ rewrite ^ /b%d/ last; {PASS} }}"),
+    "rewrites": ("server {{ location / {{ {0} {1} }} }}", "rewrite ^/a%d/$ /b%d/ last;"),
+    "server": ("server {{ {0} location / {{ {1} }} }}", "rewrite ^/a%d/$ /b%d/ last;"),
+    "map": (
+        "map $request_uri $to {{ {0} }} server {{ if ($to) {{ return 301 $to; }} {1} }}",
+        "/a%d /b%d;",
+    ),
+}
+"""Files of nginx, each with the line that it has many of."""
+
+
+@pytest.mark.parametrize("shape", NGINX_SHAPES)
+def test_each_further_line_of_nginx_costs_the_same(shape: str) -> None:
+    def steps(count: int) -> int:
+        frame, line = NGINX_SHAPES[shape]
+        text = frame.format("".join(line % (n, n) for n in range(100, 100 + count)), PASS)
+        text += f"server {{ listen 81; location / {{ {PASS} }} }}"
+        imported(text)  # Fills the caches.
+        return steps_of(partial(imported, text))
+
+    few, more, most = map(steps, (20, 40, 60))
+    assert (most - more) / (more - few) < 1.02

@@ -15,13 +15,12 @@ from meshlb.foreign_config.nginx.conditions import (
     host_patterns,
     listener_constants,
 )
-from meshlb.foreign_config.nginx.parser import Directive
 from meshlb.foreign_config.nginx.syntax import Files
 from meshlb.foreign_config.notes import Notes
 from meshlb.foreign_config.routing.criteria import ALWAYS, NEVER
 from meshlb.foreign_config.source import SourceLine
 from meshlb.proxy.routing.routes_from_settings import ListenerPools
-from tests.unit.migration.importing import imported
+from tests.unit.migration.importing import http_answer, imported, served
 
 MADE = """
 map $http_user_agent $is_bot { default 0; ~*(bot|crawl) 1; "Good Bot" 0; }
@@ -48,11 +47,8 @@ def test_scheme_and_port_conditions_are_decided_per_listener(
 ) -> None:
     text = f"if ({condition}) {{ return 301 https://$host; }}"
     (directive,) = Files(Notes(), Path()).read(text, SourceLine("x", 1))
-    http = Directive(SourceLine("x", 1), "http", (), ())
     for port, is_true in ((80, by_http), (443, by_https)):
-        found = Variables(http, listener_constants(port, has_tls=port == 443)).condition_of(
-            directive
-        )
+        found = Variables({}, listener_constants(port, has_tls=port == 443)).condition_of(directive)
         assert found.approximate == found.strict == (ALWAYS if is_true else NEVER)
 
 
@@ -126,10 +122,18 @@ def test_a_server_has_the_hosts_of_its_names(name: str, hosts: list[str]) -> Non
     assert host_patterns(name) == hosts
 
 
-def test_a_condition_that_needs_more_routes_than_anybody_reads_is_named() -> None:
-    for more in (0, 1):
-        agents = "".join(f"~agent{number:04} 1;" for number in range(CASES_MAX + more))
-        text = f"map $http_user_agent $is_bad {{ {agents} }} server {{ if ($is_bad) "
-        text += "{ return 403; } location / { proxy_pass http://a; } }"
-        found = imported(text)
-        assert len(found.notes) == more
+@pytest.mark.parametrize("source", ["$uri", "$request_uri"])
+def test_a_long_map_of_redirects_closes_only_its_own_paths(source: str) -> None:
+    lines = "".join(f"/old{number} /new{number};" for number in range(CASES_MAX + 1))
+    text = f"map {source} $new {{ {lines} ~^/blog/(.*) /news/$1; }}"
+    text += "server { if ($new) { return 301 $new; } location / { proxy_pass http://a; } }"
+    listener = served(imported(text))
+    answers = [http_answer(listener, "x", path) for path in ("/old7", "/blog/a", "/other")]
+    assert answers == ["404", "404", "a-80"]
+
+
+def test_a_condition_with_more_exceptions_than_anybody_reads_closes_its_place() -> None:
+    keys = "".join(f"key{number} 0;" for number in range(CASES_MAX + 1))
+    text = f"map $http_x_key $is_bad {{ default 1; {keys} }} server {{ if ($is_bad) "
+    found = imported(text + "{ return 403; } location / { proxy_pass http://a; } }")
+    assert "CLOSED NOW" in "".join(found.notes.lines())
