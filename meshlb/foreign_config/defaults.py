@@ -37,7 +37,6 @@ NGINX_DEFAULTS: Final = {
 INGRESS_NGINX_DEFAULTS: Final = {
     "proxy-body-size 1m": "larger bodies are accepted: set `max_body` of the routes",
     "proxy-next-upstream error timeout": RETRIES_ADVICE,
-    "enable-underscores-in-headers false": UNDERSCORES_ADVICE,
     "the controller's ConfigMap": "its settings, such as `global-auth-url`, are not carried over",
 }
 

@@ -153,9 +153,10 @@ class ServingListeners:
     def _adapt_for_ingress(self, listener: ListenerSettings) -> ListenerSettings:
         headers = merged_listener_headers(listener, self._config)
         client_header = _client_header_of(listener, self._config)
-        return listener.model_copy(
-            update={"headers": headers, "client_header": client_header, "first_route_wins": True}
-        )
+        changes = {"headers": headers, "client_header": client_header, "first_route_wins": True}
+        if "drop_underscore_headers" not in listener.model_fields_set:
+            changes["drop_underscore_headers"] = self._config.drops_underscore_headers
+        return listener.model_copy(update=changes)
 
     def sites_for(self, settings: Settings, sites: Sites) -> Sites:
         """Return `sites`, with 503 for HTTPS where a site's CA would replace a `client_ca`.

@@ -67,6 +67,7 @@ def convert(
     more: Sequence[Path] = (),
     has_files: bool = False,
     leave_open: bool = False,
+    ingress_class: str = "",
 ) -> Conversion:
     """Convert the file at `path` into a configuration that will be saved in `directory`.
 
@@ -81,6 +82,7 @@ def convert(
         has_files: whether other files can be written into `directory`.
         leave_open: whether routes and listeners still admit clients if their access rules could
             not be converted. By default they refuse everybody.
+        ingress_class: the class of Ingress objects that the listeners serve; others are closed.
 
     Raises:
         UnreadableError: the file is of no known kind, or meshlb can serve nothing in it; the
@@ -99,6 +101,7 @@ def convert(
         more=[*other_files],
         has_files=has_files,
         leave_open=leave_open,
+        ingress_class=ingress_class,
     )
 
 
@@ -122,6 +125,7 @@ def convert_text(
     more: Sequence[tuple[str, str]] = (),
     has_files: bool = False,
     leave_open: bool = False,
+    ingress_class: str = "",
 ) -> Conversion:
     """Convert `text`, the content of the file called `name`, as `convert` does.
 
@@ -146,9 +150,12 @@ def convert_text(
             "includes are followed; put Ingress objects into one file, separated by ---"
         )
 
+    if ingress_class and kind is not SourceKind.INGRESS:
+        raise UnreadableError(f"{name}: --ingress-class is only for Ingress objects; leave it out")
+
     draft = Draft(has_files)
     try:
-        _run_reader(kind, [(name, text), *more], draft, directory / secrets)
+        _run_reader(kind, [(name, text), *more], draft, directory / secrets, ingress_class)
         for file_name, file_text in keepalived_files:
             keepalived.read(file_text, SourceLine(file_name, 1), draft)
     except RecursionError:
@@ -205,14 +212,18 @@ def _listeners_without_trusted_proxies(draft: Draft) -> Iterator[str]:
 
 
 def _run_reader(
-    kind: SourceKind, files: Sequence[tuple[str, str]], draft: Draft, secrets: PurePath
+    kind: SourceKind,
+    files: Sequence[tuple[str, str]],
+    draft: Draft,
+    secrets: PurePath,
+    ingress_class: str,
 ) -> None:
     """Fill `draft` with the reader for `kind`; `files` are pairs of a name and a text."""
     (name, text), *_ = files
     start = SourceLine(name, 1)
     match kind:
         case SourceKind.INGRESS:
-            ingress.read(text, start, draft, secrets=secrets)
+            ingress.read(text, start, draft, secrets=secrets, ingress_class=ingress_class)
         case SourceKind.HAPROXY:
             haproxy.read(
                 [(file_text, SourceLine(file_name, 1)) for file_name, file_text in files], draft

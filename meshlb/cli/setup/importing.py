@@ -65,6 +65,12 @@ NAMED_LISTENERS_MAX: Final = 5
     is_flag=True,
     help="Do not close the routes and listeners whose access rules could not be carried over.",
 )
+@click.option(
+    "--ingress-class",
+    default="",
+    metavar="NAME",
+    help="The class of Ingress objects that the nodes take over. Other classes are closed.",
+)
 def import_(
     file: Path,
     more: tuple[Path, ...],
@@ -74,6 +80,7 @@ def import_(
     secrets: Path,
     strict: bool,
     leave_open: bool,
+    ingress_class: str,
 ) -> None:
     """Convert the configuration of another proxy for meshlb.
 
@@ -98,6 +105,7 @@ def import_(
             more=more,
             has_files=output is not None,
             leave_open=leave_open,
+            ingress_class=ingress_class,
         )
     except UnreadableError as error:
         raise CommandUsageError(str(error)) from None

@@ -15,6 +15,8 @@ from meshlb.records import dataclass
 ACME_CHALLENGE_PATH: Final = "/.well-known/acme-challenge"
 """The path prefix that is exempt from logins and redirects to HTTPS by default."""
 
+UNDERSCORES_KEY: Final = "enable-underscores-in-headers"
+
 _EFFECTS: Final = {
     """whitelist-source-range denylist-source-range ssl-redirect force-ssl-redirect
     proxy-body-size proxy-request-buffering proxy-buffering proxy-connect-timeout
@@ -30,6 +32,7 @@ _EFFECTS: Final = {
     ),
     """hsts hsts-max-age hsts-include-subdomains hsts-preload hide-headers
     generate-request-id""": "headers",
+    UNDERSCORES_KEY: "unless it is `true`, the listeners drop headers with an underscore",
 }
 """The source of `APPLIED_KEYS`. Each key is a list of ConfigMap keys, separated by white space."""
 APPLIED_KEYS: Final = {key: effect for keys, effect in _EFFECTS.items() for key in keys.split()}
@@ -73,7 +76,7 @@ REAL_IP_FLAGS: Final = ("use-forwarded-headers", "enable-real-ip")
 """The keys with which the client's address comes from the header of a proxy in front."""
 
 _ON_IN_MESHLB: Final = (
-    *("use-http2", "keep-alive", "upstream-keepalive-connections", "enable-underscores-in-headers"),
+    *("use-http2", "keep-alive", "upstream-keepalive-connections"),
     *("ssl-session-cache", "ssl-session-tickets", "allow-backend-server-header"),
 )
 """The keys for features that are on in meshlb, so that turning one off deserves a warning too."""
@@ -117,6 +120,11 @@ class ControllerConfig:
     def get_list(self, key: str, default: str = "") -> tuple[str, ...]:
         """Return the items of a key whose value is a comma-separated list."""
         return tuple(filter(None, map(str.strip, self.values.get(key, default).split(","))))
+
+    @property
+    def drops_underscore_headers(self) -> bool:
+        """Whether a header such as `X_User` is dropped, which pods may mistake for `X-User`."""
+        return self.values.get(UNDERSCORES_KEY, "").lower() not in ("1", "t", "true")
 
     def flag(self, key: str, *, default: bool) -> bool:
         """Return the value of a boolean key, or `default` if it is missing or empty."""

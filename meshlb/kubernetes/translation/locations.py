@@ -19,11 +19,9 @@ from meshlb.kubernetes.translation.policy import redirect_to
 EXACT: Final = "Exact"
 PREFIX: Final = "Prefix"
 IMPLEMENTATION_SPECIFIC: Final = "ImplementationSpecific"
-WILDCARDS: Final = "Wildcards"
-"""The type that `meshlb import` gives a path of a cloud's load balancer, such as `/api/*`."""
 
 ALL_PATHS_REGEXES: Final = ("/.*", "/(.*)")
-"""The usual regexes for all paths. As a cloud's pattern, `/.*` matches paths such as `/.env`."""
+"""The usual regexes for all paths."""
 
 URL_SCHEMES: Final = ("http://", "https://")
 """The beginnings of a `rewrite-target` that redirects."""
@@ -75,10 +73,10 @@ def plain_match(path: IngressPath) -> Options:
     text = quote(path.text, safe=_UNESCAPED_CHARACTERS)
     if path.kind == EXACT:
         match: Options = {"path": text, "exact": True}
-    elif not text.rstrip("/") or (text, path.kind) == ("/*", WILDCARDS):
+    elif not text.rstrip("/"):
         return {}
-    elif text in ALL_PATHS_REGEXES and path.kind != WILDCARDS:
-        # These mean all paths even without `use-regex`, except as a cloud's pattern.
+    elif text in ALL_PATHS_REGEXES:
+        # These mean all paths even without `use-regex`.
         return {"path": "/*"}
     else:
         match = {"path": text if "*" in text else text.rstrip("/")}

@@ -101,22 +101,23 @@ def _is_off(text: str) -> bool:
 def finding_of(key: str, value: str) -> Finding | None:
     """Return the warning for an annotation of an Ingress or Service; None if it needs none."""
     domain, _, name = key.rpartition("/")
-    if not domain or _TOOL_DOMAINS.search(domain):
+    if not domain or is_for_tool(key):
         return None
     name = name.removeprefix("ingress.")
     if advice := exposure_advice(name, value):
         return Finding(key, advice, value, is_access_rule=True)
     if name.endswith("static-ip-name"):
         return Finding(key, "give this address to the Service of the nodes")
-    if _CONTROLLER_DOMAINS.search(domain) and not _is_off(value.strip().lower()):
+    if is_for_controller(key) and not _is_off(value.strip().lower()):
         return Finding(key, "meshlb reads only the annotations of ingress-nginx")
     return None
 
 
-def is_unrecognised(key: str, value: str) -> bool:
-    """Return whether an annotation may be for a controller, but gets no warning of its own."""
-    domain = key.rpartition("/")[0]
-    is_for_nginx_or_tool = key.startswith(("nginx.", "ingress.kubernetes.io/")) or bool(
-        _TOOL_DOMAINS.search(domain)
-    )
-    return "ingress" in domain and not is_for_nginx_or_tool and not finding_of(key, value)
+def is_for_tool(key: str) -> bool:
+    """Return whether an annotation is for a tool such as Helm, and so for no controller."""
+    return bool(_TOOL_DOMAINS.search(key.rpartition("/")[0]))
+
+
+def is_for_controller(key: str) -> bool:
+    """Return whether an annotation is for a known controller other than ingress-nginx."""
+    return bool(_CONTROLLER_DOMAINS.search(key.rpartition("/")[0]))

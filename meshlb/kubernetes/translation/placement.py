@@ -123,7 +123,6 @@ def add_locations(host: HostState) -> None:
     host.locations = sorted(
         location_by_match.values(), key=partial(_location_sort_key, host), reverse=True
     )
-    _restore_cloud_order(host)
     if host.has_regex_paths:
         _add_slash_locations(host)
     else:
@@ -155,9 +154,8 @@ def _exact_match(location: Location) -> Options:
 
 def _bypasses(host: HostState, location: Location, other: Location) -> bool:
     """Return whether `location` lacks an access rule of `other`, another spelling or a prefix."""
-    is_pattern = locations.WILDCARDS in (location.path.kind, other.path.kind)
-    if "pool" not in location.target or is_pattern:
-        return False  # It leads to no pods, or is a cloud's pattern, of which the first one wins.
+    if "pool" not in location.target:
+        return False
     if other.path.text == location.path.text or not other.owner.restricts_access:
         return False
     refuses = _refuses_other_clients(other.owner, location.owner)
@@ -173,29 +171,6 @@ def _bypasses_prefix(host: HostState, location: Location) -> bool:
         for path in (root if "defaultBackend" in ingress.manifest.spec else ingress.paths)
         if path.kind != EXACT and location.path.text.startswith(_with_slash(path).text)
     )
-
-
-def _restore_cloud_order(host: HostState) -> None:
-    """Put patterns such as `/*/admin` and `/shop/*` back into the order of their Ingress.
-
-    The load balancers that accept a `*` within a path try patterns in the order in which they are
-    listed. Neither pattern is more specific, and the first one may refuse requests.
-    """
-    for ingress in host.ingresses:
-        if not any(
-            path.kind == locations.WILDCARDS and "*" in path.text[:-1] for path in ingress.paths
-        ):
-            continue
-        patterns = {
-            index: location
-            for index, location in enumerate(host.locations)
-            if location.owner is ingress
-            and location.path.kind == locations.WILDCARDS
-            and location.match  # `/*` stays last.
-        }
-        listed = sorted(patterns.values(), key=lambda location: ingress.paths.index(location.path))
-        for index, location in zip(patterns, listed, strict=True):
-            host.locations[index] = location
 
 
 def _location_sort_key(host: HostState, location: Location) -> tuple[bool, int, str]:
@@ -217,9 +192,7 @@ def _locations_of(
     pool_names: dict[tuple[str, str], str] = {}
     for path in ingress.paths:
         try:
-            # `WILDCARDS` is the type that `meshlb import` gives a cloud load balancer's path, such
-            # as `/api/*`.
-            if host.has_regex_paths and path.kind != locations.WILDCARDS:
+            if host.has_regex_paths:
                 wants_regex = ingress.wants_regex(path.text)
                 # A prefix would get the same regex as the exact path with the same text.
                 needs_slash = not wants_regex and path.kind != EXACT and exact_paths[path.text]
@@ -373,7 +346,7 @@ def target_of(
     if ingress.rejection is not None or ingress.policy.redirect:
         return {}
     if "options" in path.backend and host.context.is_import:
-        # `meshlb import` puts finished options here, as for an action of a cloud's load balancer.
+        # `meshlb import` puts finished options here, to redirect a host that is passed through.
         return dict(path.backend["options"])
     if (service_port := service_port_of(path)) is None:
         ingress.annotations.add_finding(Finding(f"path {path.text}", _NOT_A_SERVICE))
@@ -403,7 +376,7 @@ def _check_wildcard_paths(host: HostState) -> None:
     for location in list(host.locations):
         owner = location.owner
         path = location.path
-        if "*" not in path.text or path.kind in (EXACT, locations.WILDCARDS):
+        if "*" not in path.text or path.kind == EXACT:
             continue
 
         shorter_path_owners = [
@@ -446,7 +419,7 @@ def _keep_overlapped_rules(host: HostState, wildcard: Location) -> None:
     for other in overlapped:
         if _skips_login(host, wildcard, other):
             logins += (_path_with_slash(other.match),)
-        if _literal_start(wildcard).startswith(_literal_start(other)):
+        if _contains(other, wildcard):
             break  # It contains the whole pattern, and is an exception to the shorter paths.
     host.locations[index:] = sorted(
         later,
@@ -513,8 +486,18 @@ def _takes_requests_of(wildcard: Location, other: Location) -> bool:
     start = _literal_start(other).lower()
     if prefix.startswith(start):
         # `/public/*` is an exception to `/*`; in ingress-nginx, neither has these requests.
-        return "*" not in other.match.get("path", "")
+        return "*" not in other.match.get("path", "") or _has_inner_wildcard(other)
     return start.startswith(prefix)
+
+
+def _contains(location: Location, wildcard: Location) -> bool:
+    """Return whether `location` matches all requests of the path `wildcard`."""
+    is_below = _literal_start(wildcard).startswith(_literal_start(location))
+    return is_below and not _has_inner_wildcard(location)
+
+
+def _has_inner_wildcard(location: Location) -> bool:
+    return "*" in location.match.get("path", "").rstrip("*")
 
 
 def _literal_start(location: Location) -> str:
@@ -550,8 +533,7 @@ def _skips_login(host: HostState, wildcard: Location, other: Location) -> bool:
     )
     if other.owner.annotations.unenforceable_rule or is_global_login:
         return True
-    contains_pattern = _literal_start(wildcard).startswith(_literal_start(other))
-    return _login_at(host, wildcard) is None or not contains_pattern
+    return _login_at(host, wildcard) is None or not _contains(other, wildcard)
 
 
 def _has_other_login(host: HostState, location: Location, other: Location) -> bool:

@@ -34,21 +34,22 @@ from meshlb.foreign_config.draft import (
     parse_number,
     to_label,
 )
-from meshlb.foreign_config.notes import NOT_STICKY, ROUTE_LOST, Notes
+from meshlb.foreign_config.notes import NOT_STICKY, ROUTE_LOST
 from meshlb.foreign_config.session_keys import SHARED_KEY_ADVICE, URL_HASH_ADVICE, ForeignKey
 from meshlb.foreign_config.source import SourceLine, UnreadableError
 from meshlb.kubernetes.kinds import Name
 from meshlb.kubernetes.translation import other_controllers
-from meshlb.kubernetes.translation.annotations import PREFIXES, TABLE, Annotations
-from meshlb.kubernetes.translation.config_map import REAL_IP_FLAGS, ControllerConfig
+from meshlb.kubernetes.translation.annotations import PREFIXES, Annotations
+from meshlb.kubernetes.translation.config_map import (
+    REAL_IP_FLAGS,
+    UNDERSCORES_KEY,
+    ControllerConfig,
+)
 from meshlb.kubernetes.translation.drafts import HostDraft, RouteDraft, service_port_of
 from meshlb.kubernetes.translation.host import translate_host
 from meshlb.kubernetes.translation.listener_headers import ingress_nginx_headers
 from meshlb.kubernetes.translation.locations import (
-    ALL_PATHS_REGEXES,
     EXACT,
-    IMPLEMENTATION_SPECIFIC,
-    WILDCARDS,
     paths_in,
     wider_hosts,
 )
@@ -62,7 +63,8 @@ from meshlb.kubernetes.translation.objects import (
     may_refuse_clients,
 )
 from meshlb.kubernetes.translation.routes import TO_HTTPS
-from meshlb.migration.ingress import alb_order, clouds
+from meshlb.migration.ingress import controllers
+from meshlb.migration.ingress.controllers import INGRESS_NGINX, Controllers
 from meshlb.migration.ingress.yaml_nodes import YamlNode, documents
 from meshlb.model import Address
 
@@ -94,34 +96,30 @@ _restricts_nobody = re.compile(
 ).fullmatch
 """Matches the keys of the ConfigMap that only sound like an access rule for applications."""
 
+_ACTION_PORT: Final = "use-annotation"
+"""The port with which an AWS ALB takes the name of a Service for that of an action."""
+
 _CHART_LABELS: Final = ("helm.sh/chart", "app.kubernetes.io/name")
 """The labels that name the program to which an object belongs."""
 
-_HTTPS_ADVICE: Final = "the ALB served it only by HTTPS: add `tls` to it, or terminate TLS in front"
-
-_CLOUD_TLS_ADVICE: Final = (
+_OTHER_TLS_ADVICE: Final = (
     "plain HTTP is now redirected, and HSTS covers all subdomains for a year, as in ingress-nginx: "
     "remove the `redirect` and `Strict-Transport-Security` if your clients need plain HTTP"
-)
-
-_OTHER_CONTROLLER_ADVICE: Final = (
-    "may belong to a controller other than ingress-nginx: check whether that kept clients out, by "
-    "default, by annotations or by its own settings"
-)
-_PARAMETERS_ADVICE: Final = (
-    "were not read, and may have kept clients out: check them; for an ALB of AWS, add the "
-    "IngressClassParams to the input"
 )
 
 _is_local_address = re.compile(r"localhost:|127\.|\[::1\]|unix:|/").match
 """Matches loopback addresses and Unix sockets."""
 
 
-def read(text: str, start: SourceLine, draft: Draft, *, secrets: PurePath) -> None:
+def read(
+    text: str, start: SourceLine, draft: Draft, *, secrets: PurePath, ingress_class: str = ""
+) -> None:
     """Fill `draft` from the Ingress objects in a text, whose first line is `start`.
 
+    `ingress_class` is the class that the user wants the listeners to serve; it may be empty.
+
     Raises:
-        UnreadableError: the text is neither YAML nor JSON, or has no Ingress.
+        UnreadableError: the text is neither YAML nor JSON, or has no Ingress of that class.
     """
     objects_by_kind: dict[str, list[YamlNode]] = {}
     for document in documents(text, start):
@@ -135,39 +133,12 @@ def read(text: str, start: SourceLine, draft: Draft, *, secrets: PurePath) -> No
         )
 
     services = {_name_of(manifest): manifest for manifest in objects_by_kind.get("service", ())}
-    load_balancers = clouds.LoadBalancers(objects_by_kind)
-    _Reader(draft, services, secrets, load_balancers).read(objects_by_kind["ingress"])
-    _note_mixed_classes([*map(load_balancers.class_of, objects_by_kind["ingress"])], draft.notes)
-    for ingress in objects_by_kind["ingress"]:
-        _note_unread_settings(ingress, load_balancers, draft.notes)
+    known_controllers = Controllers(objects_by_kind, ingress_class)
+    _Reader(draft, services, secrets, known_controllers).read(objects_by_kind["ingress"])
     draft.defaults |= defaults.INGRESS_NGINX_DEFAULTS
     for kind, objects in objects_by_kind.items():
         for manifest in objects:
             _note_other_object(kind, manifest, draft)
-
-
-def _note_unread_settings(
-    ingress: YamlNode, load_balancers: clouds.LoadBalancers, notes: Notes
-) -> None:
-    """Add notes if the controller of an Ingress may have access rules that the import cannot see.
-
-    A list of words finds most such annotations, but no list knows every controller.
-    """
-    class_name = load_balancers.class_of(ingress)
-    class_spec = load_balancers.class_spec_of(ingress)
-    if load_balancers.lacks_parameters(ingress):
-        name = class_spec.at("parameters", "name")
-        notes.add(name.place, f"the parameters {name.text}", _PARAMETERS_ADVICE)
-
-    controller = class_spec["controller"].text or class_name.text
-    if "nginx" in controller or load_balancers.cloud_of(ingress):
-        return
-    # Without its IngressClass, a class such as `public` may well be that of ingress-nginx.
-    if class_spec or (class_name and not _names_nginx(ingress, class_name)):
-        notes.add(class_name.place, f"the class {class_name.text}", _OTHER_CONTROLLER_ADVICE)
-    for key, value in ingress.at("metadata", "annotations").items():
-        if other_controllers.is_unrecognised(key, value.text):
-            notes.add(value.place, key, _OTHER_CONTROLLER_ADVICE)
 
 
 def _note_other_object(kind: str, manifest: YamlNode, draft: Draft) -> None:
@@ -182,8 +153,8 @@ def _note_other_object(kind: str, manifest: YamlNode, draft: Draft) -> None:
             _note_config_map_key(key, value, draft)
     elif kind == "service" and (is_labelled or re.search("ingress|nginx|traefik|haproxy", name)):
         # This is probably the Service through which clients reached the old controller.
-        for value, setting, advice in clouds.service_restrictions(manifest):
-            notes.add(value.place, setting, advice, exposes=True)
+        for restriction in controllers.service_restrictions(manifest):
+            draft.lost.append(LostRule(*restriction, lambda: draft.listeners))
     elif re.search("gateway|middleware|httpproxy|route|virtualserv", kind):
         advice = "is not an Ingress; left out"
         if kind.endswith(("route", "routetcp", "routeudp", "proxy", "server", "service")):
@@ -193,6 +164,11 @@ def _note_other_object(kind: str, manifest: YamlNode, draft: Draft) -> None:
 
 def _note_config_map_key(key: str, value: YamlNode, draft: Draft) -> None:
     """Add a note for a key of the ConfigMap, and close all listeners if it restricts access."""
+    if key == UNDERSCORES_KEY:
+        if not ControllerConfig.from_data({key: value.text}).drops_underscore_headers:
+            for listener in draft.listeners:
+                listener.options.pop("drop_underscore_headers", None)
+        return
     advice = "" if _restricts_nobody(key) else other_controllers.exposure_advice(key, value.text)
     if not advice and ControllerConfig.from_data({key: value.text}).fault:
         advice = other_controllers.LOGIN_ADVICE  # A node rejects it too.
@@ -235,19 +211,6 @@ def _advice_prefix(finding: Finding, value: YamlNode) -> str:
     return NOT_STICKY if loses_affinity else ""
 
 
-def _note_mixed_classes(class_names: Sequence[YamlNode], notes: Notes) -> None:
-    """Add a note if the Ingresses have several classes, since these now share listeners."""
-    classes: dict[str, SourceLine] = {}
-    for class_name in filter(None, class_names):
-        classes.setdefault(class_name.text, class_name.place)
-    if len(classes) > 1:
-        first_line, *_ = classes.values()
-        names = " and ".join(classes)
-        advice = "they share the same listeners now: import each class on its own to part them"
-        # `exposes` marks a note about requests that the old proxy refused, and meshlb lets through.
-        notes.add(first_line, f"the classes {names}", advice, exposes=True)
-
-
 def _objects_in(document: YamlNode) -> Iterator[YamlNode]:
     """Yield the objects in a document: the document itself, or the items of a `List`."""
     if document["kind"].text.lower().endswith("list"):
@@ -268,11 +231,16 @@ def _age_key(manifest: YamlNode) -> tuple[bool, str]:
     return not created, created
 
 
-def _names_nginx(ingress: YamlNode, class_name: YamlNode) -> bool:
-    annotations = ingress.at("metadata", "annotations").items()
-    return "nginx" in class_name.text or any(
-        "nginx" in key.partition("/")[0] for key, _ in annotations
+def _services_of(ingress: YamlNode) -> Iterator[str]:
+    """Yield the names of the Services that an Ingress refers to."""
+    spec = ingress["spec"]
+    paths = (
+        path for rule in spec["rules"].elements() for path in rule.at("http", "paths").elements()
     )
+    for backend in (spec["defaultBackend"], spec["backend"], *(path["backend"] for path in paths)):
+        name, port = controllers.service_of(backend)
+        if name and port != _ACTION_PORT:
+            yield name
 
 
 def _annotation(ingress: YamlNode, name: str) -> YamlNode:
@@ -309,9 +277,9 @@ class _Reader:
         draft: Draft,
         services: dict[Name, YamlNode],
         secrets: PurePath,
-        load_balancers: clouds.LoadBalancers,
+        known_controllers: Controllers,
     ) -> None:
-        self.load_balancers = load_balancers
+        self.controllers = known_controllers
         self.draft = draft
         self.notes = draft.notes
         self.services = services
@@ -332,19 +300,14 @@ class _Reader:
         self.passthrough_ingresses: set[Name] = set()
         self.passthrough_ports: set[tuple[str, str, str]] = set()
         """The namespace, the Service and the port of each pool in `passthrough_pools`."""
-        self.alb_paths: dict[tuple[str, str], list[alb_order.AlbPath]] = {}
-        """The paths of each ALB, by the name of its group or of its only Ingress, and by port."""
-        self.closed_ingresses: dict[Name, set[str]] = {}
-        """For each Ingress, the advice for its access rules that cannot be converted."""
+        self.controller_by_ingress: dict[Name, str] = {}
         self.path_count = 0
         self.is_for_nginx = False
         """Whether the class or an annotation of any Ingress says that nginx has served them."""
 
     def read(self, ingresses: Sequence[YamlNode]) -> None:
         """Translate the Ingresses, and add listeners for HTTP, HTTPS and TLS passthrough."""
-        self.is_for_nginx = any(
-            _names_nginx(each, self.load_balancers.class_of(each)) for each in ingresses
-        )
+        self.is_for_nginx = any(map(self.controllers.names_nginx, ingresses))
         # The oldest Ingress wins a conflict. One that was never applied counts as the newest.
         for ingress in sorted(ingresses, key=_age_key):
             self._read_ingress(ingress)
@@ -378,10 +341,11 @@ class _Reader:
             self._add_https(source_line, tls_routes, ingress_nginx_headers(config, has_tls=True))
             self._add_client_checks([drafts[host] for host in tls_routes])
 
-        alb_order.check_order(self.draft, self.alb_paths.values(), self.closed_ingresses)
-
-        # A listener traces only the routes that ask for it.
+        has_nginx = INGRESS_NGINX in self.controller_by_ingress.values()
         for listener in self.draft.listeners:
+            if has_nginx:
+                listener.options["drop_underscore_headers"] = True
+            # A listener traces only the routes that ask for it.
             if any(row.options.get("trace") for row in listener.routes):
                 listener.options["tracing"] = {"by_default": False}
 
@@ -398,58 +362,40 @@ class _Reader:
         while name in self.ingresses:  # Keep objects of the same name apart.
             name = Name(name.namespace, f"{name.name}+")
         self.ingresses[name] = ingress
-        # Such a class was probably reachable only from a private network.
-        ingress_class = self.load_balancers.class_of(ingress)
-        if re.search(r"internal|private", ingress_class.text):
-            self._fail_closed(
-                name,
-                ingress_class.place,
-                f"the class {ingress_class.text}",
-                other_controllers.INTERNAL_ADVICE,
-            )
-        else:
-            for advice in self.load_balancers.reasons(ingress):
-                self._fail_closed(name, ingress.place, f"the load balancer of {name}", advice)
+        controller = self.controller_by_ingress[name] = self.controllers.controller_of(ingress)
+        services = {
+            each: self.services.get(Name(name.namespace, each)) for each in _services_of(ingress)
+        }
+        for restriction in self.controllers.restrictions(ingress, services):
+            self._fail_closed(name, *restriction)
 
         annotations = self._read_annotations(name, ingress)
-        default_backend = spec["defaultBackend"] or spec["backend"]
         common_spec: Options = {}
-        if default_backend and (backend := self._read_backend(name, "", default_backend)):
-            common_spec["defaultBackend"] = backend
+        if default_backend := spec["defaultBackend"] or spec["backend"]:
+            common_spec["defaultBackend"] = self._read_backend(name, default_backend)
         self.subject_nodes[name, "defaultBackend"] = default_backend
         # In ingress-nginx, the default backend of an Ingress with rules serves only their hosts.
-        cloud = self.load_balancers.cloud_of(ingress)
-        is_for_own_hosts = self.is_for_nginx and not cloud and any(spec["rules"].elements())
         rules_by_host: dict[str, list[Options]] = {}
-        if common_spec and not is_for_own_hosts:
+        is_for_own_hosts = self.is_for_nginx and controller == INGRESS_NGINX
+        if common_spec and not (is_for_own_hosts and any(spec["rules"].elements())):
             rules_by_host[""] = []
-        is_alb = self.load_balancers.is_alb(ingress)
-        paths_by_rule = []
         for rule in spec["rules"].elements():
-            # Of two paths that match the same requests, the translation keeps the first.
-            nodes = alb_order.sorted_paths(rule) if is_alb else rule.at("http", "paths").elements()
-            paths = [self._read_path(name, rule["host"].text.lower(), path) for path in nodes]
-            paths_by_rule.append(paths)
-            host_rules = rules_by_host.setdefault(rule["host"].text.lower(), [])
-            host_rules.append({"http": {"paths": [path for path in paths if path["backend"]]}})
-        ports = self.load_balancers.ports_of(ingress) if is_alb else []
-        for port in ports:
-            group = self.load_balancers.group_of(ingress) or str(name)
-            self.alb_paths.setdefault((group, port), []).extend(
-                alb_order.alb_paths(name, ingress, paths_by_rule, common_spec.get("defaultBackend"))
+            paths = [self._read_path(name, path) for path in rule.at("http", "paths").elements()]
+            # Of two equal paths the first is kept, which should be the one with a Service.
+            paths.sort(key=lambda path: not path["backend"])
+            rules_by_host.setdefault(rule["host"].text.lower(), []).append(
+                {"http": {"paths": paths}}
             )
 
         passthrough_hosts = self._read_passthrough(name, rules_by_host)
         # An Ingress whose hosts are all passed through needs none of its certificates.
         is_all_passed = passthrough_hosts and rules_by_host.keys() <= {"", *passthrough_hosts}
         tls_hosts = set() if is_all_passed else self._read_tls(name, spec)
-        if cloud and tls_hosts:
-            self.notes.add(spec["tls"].place, "tls", _CLOUD_TLS_ADVICE)
+        if controller != INGRESS_NGINX and tls_hosts:
+            self.notes.add(spec["tls"].place, "tls", _OTHER_TLS_ADVICE)
         for host, host_rules in rules_by_host.items():
             # A `tls` entry covers the host if it names no host, this one, or its wildcard.
             has_tls = not tls_hosts.isdisjoint(("", host, f"*.{host.partition('.')[2]}"))
-            if ports and all(port.startswith("HTTPS") for port in ports) and not has_tls:
-                self.notes.add(ingress.place, f"plain HTTP for {name}", _HTTPS_ADVICE, exposes=True)
             host_spec = {**common_spec, "rules": host_rules, "tls": [{}] if has_tls else []}
             host_spec[HAS_OTHER_TLS] = bool(tls_hosts) and not has_tls
             # The empty mappings are the Services and Secrets, which only a running node fills in.
@@ -462,7 +408,7 @@ class _Reader:
     def _read_annotations(self, name: Name, ingress: YamlNode) -> dict[str, str]:
         """Return the annotations for `translate_host`, without those that this module handles."""
         annotations = {}
-        cloud = self.load_balancers.cloud_of_class(ingress)
+        is_nginx = self.controller_by_ingress[name] == INGRESS_NGINX
         for key, value in ingress.at("metadata", "annotations").items():
             subject = key.partition("/")[2] if key.startswith(PREFIXES) else key
             self.subject_nodes[name, subject] = value
@@ -472,20 +418,14 @@ class _Reader:
                     "after each renewal"
                 )
                 self.notes.add(value.place, key, advice)
-            elif cloud and subject != key and subject in TABLE:
-                self.notes.add(
-                    value.place, key, f"the load balancer of {cloud} ignored it; left out"
-                )
-            elif key.startswith(clouds.ALB_PATH_PREFIXES) and self.load_balancers.is_alb(ingress):
-                continue  # `_note_alb_losses` reports those that a path uses.
-            elif not subject.startswith((*_LISTENER_ANNOTATIONS, clouds.ALB_ACTION_PREFIX)):
+            elif is_nginx and not subject.startswith(_LISTENER_ANNOTATIONS):
                 annotations[key] = value.text
-                if finding := clouds.further_finding(key, value.text):
-                    self._add_note(name, finding)
+            elif not is_nginx and controllers.is_harmless(key, value.text):
+                annotations[key] = value.text  # The translation notes what is lost.
         return annotations
 
-    def _read_path(self, name: Name, host: str, path: YamlNode) -> Options:
-        """Return a path as the API server would send it; if it is left out, `backend` is empty."""
+    def _read_path(self, name: Name, path: YamlNode) -> Options:
+        """Return a path as the API server would send it."""
         self.path_count += 1
         if self.path_count > ROUTES_MAX:
             raise UnreadableError(
@@ -493,63 +433,18 @@ class _Reader:
                 "import them in parts"
             )
 
-        ingress = self.ingresses[name]
-        text = path["path"].text or "/"
+        text, path_type = controllers.path_of(path, self.controller_by_ingress[name])
         self.subject_nodes[name, f"path {text}"] = path["path"]
-        # The load balancers of the clouds have their own rules for matching paths.
-        cloud = self.load_balancers.cloud_of(ingress)
-        path_type = path["pathType"].text or IMPLEMENTATION_SPECIFIC
-        annotations = ingress.at("metadata", "annotations")
-        if text in ALL_PATHS_REGEXES and clouds.wider_alb_pattern(path, annotations):
-            path_type = IMPLEMENTATION_SPECIFIC  # So it means all paths, as the ALB's regex did.
-        elif cloud and "*" in text and path_type != EXACT:
-            path_type = WILDCARDS
-        elif clouds.defaults_to_exact(path, cloud):
-            path_type = EXACT
-        backend = self._read_backend(name, host, path["backend"]) or {}
-        if cloud == "AWS" and self._note_alb_losses(name, host, path) and "options" in backend:
-            backend = {}  # A route for this action would also take the requests of later rules.
+        backend = self._read_backend(name, path["backend"])
         return {"path": text, "pathType": path_type, "backend": backend}
 
-    def _note_alb_losses(self, name: Name, host: str, path: YamlNode) -> bool:
-        """Note what a route lacks of an ALB's path; return whether that is an access rule."""
-        annotations = self.ingresses[name].at("metadata", "annotations")
-        service, port = clouds.service_of(path["backend"])
-        conditions_key, transforms_key = (each + service for each in clouds.ALB_PATH_PREFIXES)
-        if clouds.wider_alb_pattern(path, annotations):  # `alb_order` may close its requests.
-            advice = "is a pattern for the ALB, but not for a route: write it as `path_regex`"
-            self.notes.add(path.place, f"path {path['path'].text}", ROUTE_LOST + advice)
-        if transforms := annotations[transforms_key]:
-            advice = "the pods now get the client's own path and host: add `rewrite` or `headers`"
-            self.notes.add(transforms.place, transforms_key, ROUTE_LOST + advice)
-        if not (conditions := annotations[conditions_key]):
-            return False
-        advice = "write routes with these conditions, hosts or paths"
-        is_access_rule = clouds.has_narrower_conditions(conditions, host, path["path"].text)
-        if is_access_rule and port != "use-annotation":
-            self._fail_closed(name, conditions.place, conditions_key, advice)
-        else:
-            self.notes.add(conditions.place, conditions_key, ROUTE_LOST + advice)
-        return is_access_rule
-
-    def _read_backend(self, name: Name, host: str, backend: YamlNode) -> Options | None:
-        """Return the Service or the route options of a backend; None if it cannot be converted."""
-        service, port = clouds.service_of(backend)
+    def _read_backend(self, name: Name, backend: YamlNode) -> Options:
+        """Return a backend as the API server would send it; it is empty if it is not a Service."""
+        service, port = controllers.service_of(backend)
         self.subject_nodes.setdefault((name, f"service {service}"), backend)
-        if port != "use-annotation":
-            return {"service": {"name": service, "port": {"name": port}}}
-        # With this port, an AWS ALB takes the Service's name as that of an action in an annotation.
-        annotations = self.ingresses[name].at("metadata", "annotations")
-        # The login of a Service applies here too, although a `forward` action gets no pool.
-        for target in clouds.forwarded_services(annotations, service):
-            if manifest := self.services.get(Name(name.namespace, target)):
-                self._note_service_annotations(name, manifest)
-        ports = self.load_balancers.ports_of(self.ingresses[name])
-        has_https = any(each.startswith("HTTPS") for each in ports)
-        options = clouds.alb_action_options(
-            annotations, service, host, self.notes, has_https=has_https
+        return (
+            {} if port == _ACTION_PORT else {"service": {"name": service, "port": {"name": port}}}
         )
-        return None if options is None else {"options": options}
 
     def _read_tls(self, name: Name, spec: YamlNode) -> set[str]:
         """Collect the Secrets with certificates, and return the hosts with TLS; "" is any host."""
@@ -571,7 +466,7 @@ class _Reader:
         nodes = ingress.at("metadata", "annotations")
         values = Annotations({key: node.text for key, node in nodes.items()}, {})
         hosts: set[str] = set()
-        is_ignored = values.flag("canary") or self.load_balancers.cloud_of_class(ingress)
+        is_ignored = values.flag("canary") or self.controller_by_ingress[name] != INGRESS_NGINX
         if is_ignored or not values.flag("ssl-passthrough"):
             return hosts
         for host, rules in rules_by_host.items():
@@ -579,7 +474,7 @@ class _Reader:
             prefixes = (path for path in paths_in(part.spec) if path.kind != EXACT)
             roots = (service_port_of(path) for path in prefixes if path.text == "/")
             # ingress-nginx compares the server name literally, and applies a wildcard's own rules.
-            is_named = host and not (self.is_for_nginx and "*" in host)
+            is_named = host and "*" not in host
             service_port = next(roots, None)
             if is_named and service_port:
                 if older := self._other_root_owner(host, name, service_port):
@@ -760,7 +655,11 @@ class _Reader:
     def _note_service_annotations(self, name: Name, service: YamlNode) -> None:
         """Note a Service's annotations for controllers; an access rule closes Ingress `name`."""
         for key, value in service.at("metadata", "annotations").items():
-            if finding := other_controllers.finding_of(key, value.text):
+            # `Controllers` has closed the Ingress of another controller for any other annotation.
+            is_noted = self.controller_by_ingress[
+                name
+            ] != INGRESS_NGINX and not controllers.is_harmless(key, value.text)
+            if not is_noted and (finding := other_controllers.finding_of(key, value.text)):
                 advice = _advice_prefix(finding, value) + finding.advice
                 report = (
                     partial(self._fail_closed, name) if finding.is_access_rule else self.notes.add
@@ -848,7 +747,6 @@ class _Reader:
                 }
                 yield Requests(listener, route_conditions, row.position)
 
-        self.closed_ingresses.setdefault(name, set()).add(advice)
         # By default, the import later adds routes that refuse the requests of each `lost` rule.
         self.draft.lost.append(LostRule(source_line, setting, advice, affected_requests))
 

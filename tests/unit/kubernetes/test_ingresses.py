@@ -9,6 +9,7 @@ import pytest
 
 from meshlb.kubernetes.ingresses import FINDINGS_MAX
 from meshlb.kubernetes.kinds import SECRETS, SERVICES, Name
+from meshlb.kubernetes.translation.config_map import ControllerConfig
 from meshlb.model import PoolName
 from tests.fakes.certificates import Authority
 from tests.unit.kubernetes.cluster import NAMED_COOKIE, USER, Cluster, named
@@ -360,3 +361,22 @@ def test_an_object_keeps_its_pool_in_the_file_next_to_a_sticky_one(cluster: Clus
     cluster.translator.use_file_pools(frozenset([PoolName("shop_app_80")]))
     assert "a.test/b shop_app_80" in cluster.table()
     assert "follows no other" in cluster.notes["shop/plain"]
+
+
+@pytest.mark.parametrize(
+    ("value", "option", "drops"),
+    [
+        ("", "", True),
+        ("false", "", True),
+        ("true", "", False),
+        ("true", "drop_underscore_headers = true", True),
+        ("", "drop_underscore_headers = false", False),
+    ],
+)
+def test_listeners_drop_headers_with_underscores_unless_they_are_enabled(
+    cluster: Cluster, value: str, option: str, *, drops: bool
+) -> None:
+    config = ControllerConfig.from_data({"enable-underscores-in-headers": value})
+    cluster.translator.use_config(config)
+    assert cluster.settings(option).listeners[0].drop_underscore_headers == drops
+    assert not config.notes

@@ -100,7 +100,8 @@ def test_stickiness_that_meshlb_has_becomes_a_rule(text: str, by: str) -> None:
 @pytest.mark.parametrize("text", LOST, ids=range(len(LOST)))
 def test_lost_stickiness_is_the_first_note_and_is_in_the_new_file(text: str) -> None:
     found = imported(text)
-    notes = list(found.notes.lines())
+    # An Ingress of another controller is also closed, which is more urgent.
+    notes = [note for note in found.notes.lines() if "CLOSED NOW: an Ingress without" not in note]
     assert ": NOT STICKY: " in "".join(notes[:1]), (notes, text)
     assert notes[0] in found.text
 

@@ -56,9 +56,6 @@ alb.ingress.kubernetes.io/target-group-attributes stickiness.enabled=true
 appgw.ingress.kubernetes.io/cookie-based-affinity true
 haproxy.org/path-rewrite /
 haproxy.org/timeout-server 50s
-ingress.pomerium.io/allow_any_authenticated_user false
-ingress.pomerium.io/allow_public_unauthenticated_access true
-ingress.pomerium.io/allow_websockets true
 konghq.com/strip-path true
 nginx.org/sticky-cookie-services serviceName=shop srv_id
 projectcontour.io/response-timeout 10s
@@ -72,6 +69,9 @@ alb.ingress.kubernetes.io/inbound-cidrs 0.0.0.0/0
 argocd.argoproj.io/sync-wave 1
 app.kubernetes.io/author ann
 external-dns.alpha.kubernetes.io/hostname shop.example
+ingress.pomerium.io/allow_any_authenticated_user false
+ingress.pomerium.io/allow_public_unauthenticated_access true
+ingress.pomerium.io/allow_websockets true
 kubectl.kubernetes.io/last-applied-configuration {"auth":1}
 kubernetes.io/ingress.class nginx
 meta.helm.sh/release-name auth
@@ -85,10 +85,21 @@ werf.io/resource-policy keep
 """
 
 
+NGINX_CLASS = """---
+{kind: IngressClass, metadata: {name: nginx}, spec: {controller: k8s.io/ingress-nginx}}
+"""
+
+
 @pytest.mark.parametrize("kind", ["closed", "noted", "silent"])
 def test_each_annotation_is_closed_noted_or_silent_as_listed(kind: str) -> None:
     for line in {"closed": CLOSED, "noted": NOTED, "silent": SILENT}[kind].strip().splitlines():
-        notes = list(annotated(*line.split(" ", 1)).notes.lines())
+        text = INGRESS % (*line.split(" ", 1), "shop", "number: 80")
+        # With this class, only the words in the name of an annotation close an object.
+        notes = list(
+            imported(
+                text.replace("spec:", "spec:\n  ingressClassName: nginx") + NGINX_CLASS
+            ).notes.lines()
+        )
         found = "silent" if not notes else "closed" if " CLOSED NOW: " in notes[0] else "noted"
         assert (line, found) == (line, kind), notes
 

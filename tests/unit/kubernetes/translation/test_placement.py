@@ -253,3 +253,21 @@ def test_only_the_paths_that_a_host_uses_decide_about_regexes() -> None:
         ingress("late", "/", PATTERN),
     )
     assert answers(translated(*objects), "/admin", "/a") == ["403", "page"]
+
+
+@pytest.mark.parametrize("guarded", ["/*/admin", "/*admin", "/s*/admin", "/*/a*n"])
+@pytest.mark.parametrize("other", ["/shopping/*", "/s*", "/*ing/*", "/shopping/*min"])
+@pytest.mark.parametrize("is_guard_older", [True, False])
+def test_overlapping_patterns_get_the_refusals_of_both(
+    guarded: str, other: str, *, is_guard_older: bool
+) -> None:
+    objects = ingress("admin", guarded, OFFICE), ingress("shop", other)
+    made = translated(*(objects if is_guard_older else objects[::-1]))
+    assert answers(made, "/shopping/admin") == ["403"]
+    assert answers(made, "/shopping/admin", client=b"10.0.0.1") in (["admin"], ["shop"])
+
+
+@pytest.mark.parametrize("other", ["/shopping/*", "/s*", "/*ing/*", "/shopping/*min"])
+def test_a_pattern_does_not_skip_the_login_of_one_that_it_overlaps(other: str) -> None:
+    made = translated(ingress("admin", "/*/admin", LOGIN), ingress("shop", other))
+    assert answers(made, "/shopping/admin") == ["admin"]

@@ -25,3 +25,9 @@ spec:
           - path: /api
             pathType: Prefix
             backend: {service: {name: api, port: {number: 80}}}
+---
+{kind: Service, metadata: {name: web}}
+---
+{kind: Service, metadata: {name: health}}
+---
+{kind: Service, metadata: {name: api}}
