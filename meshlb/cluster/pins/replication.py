@@ -341,7 +341,7 @@ class Replication:
             return
         pull.progress_at = now
         # Pins that this node makes from now on need later stamps than those in the copy.
-        self._stamps.observe(run.stamp_ms, now)
+        self._stamps.observe_table(run.stamp_ms, now)
         try:
             if pull.copy is None:
                 pull.copy = self._store.incoming()

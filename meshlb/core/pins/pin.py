@@ -519,26 +519,49 @@ DRIFT_MS_MAX = 60_000
 """How far a peer's stamp may be ahead of this node's wall clock and still advance `StampClock`."""
 
 
+KEYS_PER_STAMP_MAX = 1_024
+"""The most keys whose pins share a stamp; the clock then moves on by a millisecond."""
+
+
 class StampClock:
     """A hybrid logical clock: stamps in milliseconds follow the wall clock and never go back.
 
-    A new stamp is later than every stamp that this node has seen, except for those of peers whose
-    clocks run too far ahead (`DRIFT_MS_MAX`).
+    A key's new stamp is later than every stamp that this node has seen for that key, except for
+    those of peers whose clocks run too far ahead (`DRIFT_MS_MAX`). Stamps order only the pins of
+    one key, so different keys may share one. If they did not, more than 1,000 new sessions a second
+    would be dated in the future.
     """
 
     def __init__(self) -> None:
         self.last_ms = 0
         """The latest stamp that this node has issued or observed."""
+        self._keys: set[SessionKey] = set()
+        """The keys that have the stamp `last_ms`."""
 
-    def next_stamp(self, now: float) -> int:
-        """Return a stamp greater than all earlier ones; `now` is in wall-clock seconds."""
-        self.last_ms = max(self.last_ms + 1, int(now * MS_PER_S))
-        return self.last_ms
+    def next_stamp(self, key: SessionKey, now: float) -> int:
+        """Return a stamp greater than all earlier ones of `key`; `now` is in wall-clock seconds."""
+        least_ms = self.last_ms + 1 if key in self._keys else self.last_ms
+        stamp_ms = max(least_ms, int(now * MS_PER_S))
+        self._note(key, stamp_ms)
+        return stamp_ms
 
-    def observe(self, stamp_ms: int, now: float) -> None:
-        """Advance the clock to a peer's `stamp_ms`, so that new stamps are later than that.
+    def observe(self, key: SessionKey, stamp_ms: int, now: float) -> None:
+        """Advance the clock to the stamp of a peer's pin, unless that is too far ahead."""
+        if self.last_ms <= stamp_ms <= now * MS_PER_S + DRIFT_MS_MAX:
+            self._note(key, stamp_ms)
 
-        A stamp that is too far ahead is ignored (`DRIFT_MS_MAX`).
-        """
-        if self.last_ms < stamp_ms <= now * MS_PER_S + DRIFT_MS_MAX:
+    def observe_table(self, stamp_ms: int, now: float) -> None:
+        """Like `observe`, for the latest stamp of a whole table, which any key may have."""
+        if stamp_ms <= now * MS_PER_S + DRIFT_MS_MAX:
+            self._advance(stamp_ms + 1)
+
+    def _note(self, key: SessionKey, stamp_ms: int) -> None:
+        self._advance(stamp_ms)
+        self._keys.add(key)
+        if len(self._keys) >= KEYS_PER_STAMP_MAX:
+            self._advance(stamp_ms + 1)
+
+    def _advance(self, stamp_ms: int) -> None:
+        if stamp_ms > self.last_ms:
             self.last_ms = stamp_ms
+            self._keys.clear()

@@ -311,7 +311,7 @@ class Primary:
             waiter.proposal,
             waiter.sender,
             self._node,
-            stamp_ms=self._node.stamps.next_stamp(now),
+            stamp_ms=self._node.stamps.next_stamp(key, now),
             now=now,
         )
 

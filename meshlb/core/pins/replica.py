@@ -133,7 +133,7 @@ class Replica:
             self._node.counters.refused += 1
             return None
         # This node's next pins get a later timestamp than this one, unless it is too far ahead.
-        self._node.stamps.observe(incoming.stamp_ms, now)
+        self._node.stamps.observe(key, incoming.stamp_ms, now)
         return self.merge(key, incoming, now)
 
     def create_unclaimed(self, proposal: Proposal, *, epoch: int, now: float) -> tuple[Pin, bool]:
@@ -152,7 +152,7 @@ class Replica:
             proposal,
             epoch=epoch,
             rank=self._node.rank,
-            stamp_ms=self._node.stamps.next_stamp(now),
+            stamp_ms=self._node.stamps.next_stamp(proposal.key, now),
             claimer=self._node.name,
             now=now,
         )
@@ -174,7 +174,7 @@ class Replica:
         known = self._store.get(key)
         if known is None or known.is_tombstone:
             return None
-        stamp_ms = self._node.stamps.next_stamp(now)
+        stamp_ms = self._node.stamps.next_stamp(key, now)
         unpinned = tombstone(known, stamp_ms=stamp_ms, by=self._node.name, now=now)
         self._store.put(key, unpinned)
         return unpinned
@@ -288,7 +288,7 @@ class Fallback:
             proposal,
             epoch=epoch,
             rank=Rank.PROVISIONAL,
-            stamp_ms=self._node.stamps.next_stamp(now),
+            stamp_ms=self._node.stamps.next_stamp(proposal.key, now),
             claimer=claimer,
             now=now,
         )

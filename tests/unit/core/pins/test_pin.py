@@ -10,6 +10,7 @@ from hypothesis import strategies as st
 from meshlb.core.pins.pin import (
     ANY_IF_UNPINNED,
     EPOCH_MAX,
+    KEYS_PER_STAMP_MAX,
     LIFETIME_S_MAX,
     NEVER,
     TOMBSTONE_AGE_S_MAX,
@@ -229,7 +230,23 @@ def test_after_the_last_epoch_there_is_no_other() -> None:
 
 def test_stamps_follow_the_wall_clock_and_grow_even_when_it_goes_back() -> None:
     clock = StampClock()
-    assert [clock.next_stamp(now) for now in (2.5, 2.5, 1.0)] == [2_500, 2_501, 2_502]
+    assert [clock.next_stamp(b"key", now) for now in (2.5, 2.5, 1.0)] == [2_500, 2_501, 2_502]
+
+
+def test_a_burst_of_new_keys_at_two_nodes_is_not_dated_in_the_future() -> None:
+    one, other = StampClock(), StampClock()
+    for number in range(20_000):
+        key, now = b"%d" % number, 1 + number / 20_000
+        other.observe(key, stamp_ms := one.next_stamp(key, now), now)
+        one, other = other, one
+    assert stamp_ms == 1_999
+
+
+def test_the_clock_moves_on_once_too_many_keys_share_a_stamp() -> None:
+    clock = StampClock()
+    keys = [b"%d" % number for number in range(KEYS_PER_STAMP_MAX + 1)]
+    assert [clock.next_stamp(key, 1.0) for key in keys][-2:] == [1_000, 1_001]
+    assert clock.next_stamp(keys[0], 1.0) == 1_001
 
 
 @pytest.mark.parametrize(
@@ -238,9 +255,10 @@ def test_stamps_follow_the_wall_clock_and_grow_even_when_it_goes_back() -> None:
 def test_a_stamp_is_later_than_those_seen_but_for_clocks_that_run_far_ahead(
     seen_ms: int, next_ms: int
 ) -> None:
-    clock = StampClock()
-    clock.observe(seen_ms, now=1.0)
-    assert clock.next_stamp(1.0) == next_ms
+    after_pin, after_table = StampClock(), StampClock()
+    after_pin.observe(b"key", seen_ms, now=1.0)
+    after_table.observe_table(seen_ms, now=1.0)
+    assert after_pin.next_stamp(b"key", 1.0) == after_table.next_stamp(b"key", 1.0) == next_ms
 
 
 def test_a_pin_without_an_end_is_limited_in_its_lifetime_too() -> None:
