@@ -111,12 +111,19 @@ class SyncSituation:
     """All members except this node, in the order in which to ask for their tables."""
     connected_peers: Collection[NodeName]
     """The peers to which there is a stream, without witnesses."""
+    tableless_peer_count: int = 0
+    """The number of further peers with a stream: the witnesses, or all if this node is one."""
     pulled_from: Collection[NodeName]
     """The peers whose whole table this node has pulled."""
     has_pulled_synced: bool
     """Whether this node has pulled the table of a member that was in sync."""
     gaps: Collection[NodeName]
     """The peers with entries in their replication logs that this node has missed."""
+
+    @property
+    def peer_count(self) -> int:
+        """The number of all peers that have admitted this node, witnesses included."""
+        return len(self.connected_peers) + self.tableless_peer_count
 
 
 @dataclass(frozen=True, slots=True)
@@ -145,10 +152,10 @@ def next_sync_step(situation: SyncSituation) -> SyncDecision:
     if situation.untried_seeds and situation.age_s < seed_wait_s:
         return SyncDecision("looking for members")
     # The cluster of an old peer exists already, so only its members may go on without that peer.
-    if situation.old_peers and not (situation.connected_peers and situation.knows_voters):
+    if situation.old_peers and not (situation.peer_count and situation.knows_voters):
         names = ", ".join(situation.old_peers)
         return SyncDecision(f"the release of {names} is too old; {UPGRADE_PATH}")
-    if not situation.connected_peers and situation.refusals:
+    if not situation.peer_count and situation.refusals:
         return SyncDecision(_exclusion_reason(situation))
     if not situation.others and situation.age_s < situation.wait_for_contact_s:
         return SyncDecision("waiting for other members to contact this node")
@@ -219,7 +226,7 @@ def _exclusion_reason(situation: SyncSituation) -> str:
         for refused in situation.refusals
         if refused.is_peer_synced and refused.refusal not in OTHER_CLUSTER_REFUSALS
     ]
-    nodes_on_this_side = 1 + len(situation.connected_peers)  # This node, and its peers.
+    nodes_on_this_side = 1 + situation.peer_count  # This node, and its peers.
     decisive_refusals = by_synced_members or (
         situation.refusals if len(situation.refusals) >= nodes_on_this_side else ()
     )
@@ -335,6 +342,7 @@ class TableSync:
         # Witnesses have no table to pull. If this node is a witness, it ignores all members.
         ignored = {member.name for member in others if me.is_witness or member.is_witness}
         others = [member for member in others if member.name not in ignored]
+        tableless_peer_count = len(connected & ignored)
         connected = connected - ignored
         if replication.absence.withholds_table:  # Prefer the members that show what was deleted.
             others.sort(key=lambda member: not replication.absence.is_covered_by(member.name))
@@ -360,6 +368,7 @@ class TableSync:
                     me=me.name,
                     others=tuple(others),
                     connected_peers=connected,
+                    tableless_peer_count=tableless_peer_count,
                     pulled_from=replication.pulled_from,
                     has_pulled_synced=replication.has_pulled_synced,
                     gaps=replication.gaps,

@@ -162,3 +162,10 @@ def test_a_gap_is_filled_by_the_peer_itself_or_by_one_in_sync() -> None:
     assert choose_peer_to_fill_gaps({NodeName("b")}, [A, B]) == B
     assert choose_peer_to_fill_gaps({NodeName("c")}, [COLD_B, A]) == A
     assert choose_peer_to_fill_gaps({NodeName("c")}, [COLD_B]) is None
+
+
+def test_a_witness_is_on_the_side_of_a_node_that_a_stranger_refuses() -> None:
+    with_witness = replace(ALONE, tableless_peer_count=1)
+    assert next_sync_step(replace(with_witness, refusals=refused_by("1.2.3.4"))) == IN_SYNC
+    for refusals in (refused_by("1.2.3.4", "1.2.3.5"), refused_by("1.2.3.4", by_cluster=True)):
+        assert next_sync_step(replace(with_witness, refusals=refusals)) != IN_SYNC
