@@ -128,7 +128,7 @@ class MemberTable:
             self._pins.claim_soon(proposal, partial(self._answer_if_agreed, on_done))
         else:
             # Without the majority, strict mode starts no session, but lets an existing one go on.
-            pin = self._renew_if_in_grace(proposal)
+            pin = self._agreed_pin_to_continue(proposal)
             on_done(pin or self._count_refusal("this node is in a minority of the cluster"))
 
     def _why_moving(self, proposal: Proposal) -> str:
@@ -149,17 +149,20 @@ class MemberTable:
                 )
         on_done(outcome)
 
-    def _renew_if_in_grace(self, proposal: Proposal) -> Pin | None:
-        """Renew and return an agreed pin that has only just expired; None if there is no such pin.
+    def _agreed_pin_to_continue(self, proposal: Proposal) -> Pin | None:
+        """Renew and return an agreed pin that is live or has only just expired, if there is one.
 
-        Not every use of a pin extends it, so the session may have been used within its ttl.
+        Not every use of a pin extends it, so the session may have been used within its ttl. A
+        worker claims a live pin if another request has renewed it since the worker looked.
         """
         key = proposal.key
         ttl_s = proposal.ttl_s
         now = self._now()
         pin = None if proposal.moved_from else self._replica.stored(key)
         # `QUORATE`: nodes of the majority have agreed on the pin.
-        if pin is None or pin.rank is not Rank.QUORATE or not is_in_grace(pin, ttl_s, now):
+        if pin is None or pin.rank is not Rank.QUORATE or proposal.rejects(pin):
+            return None
+        if not (pin.is_live(now) or is_in_grace(pin, ttl_s, now)):
             return None
         self.touch(key, pin, ttl_s)
         return self.look_up(key, now)

@@ -111,3 +111,5 @@ async def test_a_strict_minority_continues_a_session_whose_last_use_was_not_reco
         last.mesh.pins.buckets.replace(key, None, stored)
         pin = last.look_up(key) or await last.mesh.table.claim(proposal(key, "s2"))
         assert pin.backend == "s1"
+        # A worker claims once for each parallel request, so later claims find the pin renewed.
+        assert (await last.mesh.table.claim(proposal(key, "s2"))).backend == "s1"
