@@ -181,9 +181,7 @@ class SessionLearner:
         Returns:
             Whether `claimant.on_claimed` will be called, once all claims are decided.
         """
-        proposals = self._issued_keys.propose_pins(lines, backend, self._table_now(), new_ids)
-        # If the backend has several addresses, the session is also pinned to one of them.
-        proposals += endpoint_proposals(proposals, backend)
+        proposals = self._proposals_for(lines, backend, new_ids)
         undecided_count = len(proposals)
         is_waiting = False
         checks_duplicates = new_ids and self._issued_keys.learning_rules
@@ -211,10 +209,15 @@ class SessionLearner:
 
     def learn_from_interim(self, response: ResponseHead, backend: Backend) -> None:
         """Pin the session of a 1xx response without holding it, as few clients read these."""
-        for proposal in self._issued_keys.propose_pins(
-            response.lines_to_forward, backend, self._table_now()
-        ):
+        for proposal in self._proposals_for(response.lines_to_forward, backend):
             self._table.claim_soon(proposal, _ignore)
+
+    def _proposals_for(
+        self, lines: bytes, backend: Backend, new_ids: Mapping[str, bytes] = NO_IDS
+    ) -> list[Proposal]:
+        proposals = self._issued_keys.propose_pins(lines, backend, self._table_now(), new_ids)
+        # If the backend has several addresses, the session is also pinned to one of them.
+        return proposals + endpoint_proposals(proposals, backend)
 
     def _report_duplicate(self, new_ids: Mapping[str, bytes], backend: Backend) -> None:
         """Count and log it if `backend` has issued an id that is pinned to another backend."""

@@ -10,6 +10,7 @@ import trio
 from meshlb.errors import NoQuorumError
 from tests.runtime.proxy.messages import get, head, ok
 from tests.runtime.proxy.rig import Rig, eventually, scripted
+from tests.runtime.proxy.upstream.two_addresses import two_healthy_addresses
 from tests.runtime.proxy.wire import Wire
 
 BY_APPLICATION = '[[pool.app.sticky]]\nby = "app-cookie"\nname = "JSESSIONID"'
@@ -161,3 +162,16 @@ async def test_a_reload_gives_the_pin_of_an_open_tunnel_a_longer_ttl_at_once(tmp
         ((key, first),) = rig.table.pins.items()
         await rig.reload(('"5h"', '"7d"'))
         await eventually(lambda: rig.table.pins[key].expires_at > first.expires_at + 86_400)
+
+
+async def test_a_session_from_an_interim_answer_stays_with_the_address_that_began_it(tmp_path):
+    pool = 'sticky = [{ by = "app-cookie", name = "JSESSIONID" }]'
+    async with two_healthy_addresses(tmp_path, pool, "http") as rig:
+        rig.backend().endpoints[1].set_healthy(False)
+        client = await rig.exchange(get())
+        backend = await rig.accept_request("s1")
+        await backend.say(head(b"HTTP/1.1 103 Early Hints", BEGUN))
+        assert (await client.head()).status == 103
+        await eventually(lambda: bool(rig.table.pins))
+        address = rig.backend().endpoints[0].code
+        assert [claim.backend for claim in rig.table.claims] == ["s1", address]

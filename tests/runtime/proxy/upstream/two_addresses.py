@@ -19,10 +19,14 @@ async def resolve_to_two_addresses(rig: Rig) -> None:
 
 
 @asynccontextmanager
-async def two_healthy_addresses(folder: Path, pool: str) -> AsyncIterator[Rig]:
-    """Run a TCP listener; the test plays the two addresses as the origins `s1` and `s2`."""
+async def two_healthy_addresses(
+    folder: Path, pool: str, protocol: str = "tcp"
+) -> AsyncIterator[Rig]:
+    """Run a listener; the test plays the two addresses as the origins `s1` and `s2`."""
     first = Origin()
-    async with running(folder, {"s1": f"localhost:{first.port}"}, protocol="tcp", pool=pool) as rig:
+    async with running(
+        folder, {"s1": f"localhost:{first.port}"}, protocol=protocol, pool=pool
+    ) as rig:
         rig.origins = {"s1": first, "s2": Origin("127.0.0.2", first.port)}
         await resolve_to_two_addresses(rig)
         for endpoint in rig.backend().endpoints:
