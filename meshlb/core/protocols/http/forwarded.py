@@ -77,6 +77,19 @@ _match_address_header = re.compile(
 True-Client-IP, CF-Connecting-IPv6, X-Azure-ClientIP, X-Envoy-External-Address and the like.
 """
 
+_match_other_address_header = re.compile(
+    rb"(?!.*(?:client|external|forwarded|host|-ip-|origin|peer|proxy|real|remote|socket|source"
+    rb"|viewer)).*addr(?:ess)?"
+).fullmatch
+"""Matches those of these names that may mean another kind of address, such as X-Email-Address."""
+
+_find_ip_in_value = re.compile(
+    rb"(?i)\d\.\d+\.\d+\.\d|::|(?:[0-9a-f]{1,4}:){7}|localhost"
+    # `inet_aton` also takes short forms such as `127.1`, `0x7f000001` and `2130706433`.
+    rb"""|(?:^|[,;=])[ \t"']*[0-9][0-9a-fx.]{0,23}(?::\d+)?[ \t"']*(?:$|[,;])"""
+).search
+"""Finds what some program could read as an IP address in the value of a header."""
+
 _PORT = rb":(?:[0-9]{1,5}|_[A-Za-z0-9._-]+)"
 
 _match_address_and_port = re.compile(
@@ -360,11 +373,12 @@ def with_client_address(lines: bytes, client: bytes) -> bytes:
     """Return the field `lines` of a request with `client` as the only client address in them.
 
     Services that rely on the address differ in the header that they read, and many take the first
-    item of a list, which the client may have forged.
+    item of a list, which the client may have forged. A header such as X-Wallet-Address stays as it
+    is, unless its value looks like an IP address.
     """
     new_lines = [b"X-Real-IP: %b\r\n" % client]
     for line in lines.split(b"\r\n")[:-1]:
-        name = line.partition(b":")[0]
+        name, _, value = line.partition(b":")
         normalised_name = hyphenated(name)
         if normalised_name == FORWARDED:
             host, proto = (
@@ -379,7 +393,9 @@ def with_client_address(lines: bytes, client: bytes) -> bytes:
                 proto = b"http"
             element = b'for=%b;host="%b";proto=%b' % (_forwarded_node(client), host, proto)
             new_lines.append(b"Forwarded: %b\r\n" % element)
-        elif not is_client_address_header(name):
+        elif not is_client_address_header(name) or (
+            _match_other_address_header(normalised_name) and not _find_ip_in_value(value)
+        ):
             new_lines.append(line + b"\r\n")
         elif normalised_name != b"x-real-ip":  # X-Real-IP is already in the result.
             new_lines.append(b"%b: %b\r\n" % (name, client))

@@ -486,3 +486,26 @@ def test_a_client_gains_no_address_by_a_host_that_its_proxy_does_not_quote(
     line = "Forwarded: for=203.0.113.7;host={};proto=http" + inner_element
     assert origin_at(writer, PROXY, request(line.format("a"))) == STRANGER
     assert origin_at(writer, PROXY, request(line.format(host), *forged)) == UNKNOWN_CLIENT
+
+
+@pytest.mark.parametrize(
+    ("line", "is_kept"),
+    [
+        (b"X-Wallet-Address: 0x71C7656EC7ab88b098defB751B7401B5f6d8976F", True),
+        (b"X-Email-Address: ann@example.org", True),
+        (b"X-Mac-Address: 00:1a:2b:3c:4d:5e", True),
+        (b"X-Street-Address: 221 Baker Street", True),
+        (b"X-User-Address: account-7", True),
+        (b"X-User-Address: 10.0.0.1", False),
+        (b"X-Gateway-Addr: a, [::1]:80", False),
+        (b"X-Gateway-Addr: 0:0:0:0:0:0:0:1", False),
+        (b"X-Gateway-Addr: 2130706433", False),
+        (b"X-Gateway-Addr: 0x7f.1", False),
+        (b"X-Gateway-Addr: localhost", False),
+        (b"X-Envoy-External-Address: unknown", False),
+        (b"X-Remote-Addr: intranet", False),
+    ],
+)
+def test_a_login_service_gets_other_kinds_of_address_as_they_were_sent(line, is_kept):
+    told = with_client_address(line + b"\r\n", STRANGER).split(b"\r\n")[1]
+    assert told == (line if is_kept else line.partition(b":")[0] + b": " + STRANGER)
