@@ -8,7 +8,7 @@ checks the validity period. No message shows a key.
 import hashlib
 import re
 import ssl
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from datetime import datetime
 from pathlib import Path
 from typing import Any, Final
@@ -343,10 +343,30 @@ def usable_until(chain: Certificates) -> datetime:
     If the chain has several certificates for that intermediate, the latest expiry counts. Higher
     CAs do not matter: clients skip an expired cross-signed certificate if they have a root.
     """
+    leaf_expiry = chain[0].not_valid_after_utc
+    expiries = (ca.not_valid_after_utc for ca in intermediates_of_leaf(chain))
+    return min(leaf_expiry, max(expiries, default=leaf_expiry))
+
+
+def intermediates_of_leaf(chain: Certificates) -> Certificates:
+    """Return the certificates in `chain` of the intermediate CA that has issued its leaf."""
     leaf, *cas = chain
-    issuers = [ca for ca in cas if subject_of(ca) == issuer_of(leaf) and not is_root(ca)]
-    leaf_expiry = leaf.not_valid_after_utc
-    return min(leaf_expiry, max((ca.not_valid_after_utc for ca in issuers), default=leaf_expiry))
+    return [ca for ca in cas if not is_root(ca) and is_issued_by(leaf, ca)]
+
+
+def by_authority(certificates: Iterable[x509.Certificate]) -> list[Certificates]:
+    """Group CA certificates with their renewals, which have the same name and the same key.
+
+    A CA with a new key is another CA, even under the old name: it verifies nothing of the old one.
+    """
+    groups: dict[tuple[x509.Name, object], list[x509.Certificate]] = {}
+    for certificate in certificates:
+        try:
+            key: object = _public_key_der(certificate)
+        except ValueError, UnsupportedAlgorithm:
+            key = certificate
+        groups.setdefault((subject_of(certificate), key), []).append(certificate)
+    return [*groups.values()]
 
 
 # Single certificates -----------------------------------------------------------------------

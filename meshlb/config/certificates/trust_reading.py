@@ -18,10 +18,11 @@ from meshlb.config.certificates.loading import (
     MALFORMED,
     Authorities,
     Certificates,
+    by_authority,
     extension,
+    intermediates_of_leaf,
     is_authority,
     is_root,
-    issuer_of,
     read_certificates,
     read_crls,
     subject_of,
@@ -57,15 +58,12 @@ def read_ca_facts(ca: Path, crl: Path | None) -> list[TrustFact]:
         return []
 
     authorities = [cert for cert in certificates if is_authority(cert) or is_root(cert)]
-    periods_by_ca: dict[str, list[Period]] = {}
-    for cert in authorities:
-        period = cert.not_valid_before_utc, cert.not_valid_after_utc
-        periods_by_ca.setdefault(subject_of(cert).rfc4514_string(), []).append(period)
+    groups = by_authority(authorities)
     # A file's only CA is certainly needed. Among several, an expired one may be a leftover.
     facts: list[TrustFact] = [
-        TrustPeriods(ca, name, periods, is_for_crls=False, is_needed=len(periods_by_ca) == 1)
-        for name, periods in periods_by_ca.items()
-        if len(periods_by_ca) <= WATCHED_CAS_MAX
+        _periods_of(ca, renewals, is_needed=len(groups) == 1)
+        for renewals in groups
+        if len(groups) <= WATCHED_CAS_MAX
     ]
 
     if crl is not None:
@@ -92,22 +90,22 @@ def chain_facts(path: Path, chain: Certificates) -> list[TrustFact]:
     certificate if they have a root.
     """
     leaf, *cas = chain
-    periods_by_ca: dict[x509.Name, list[Period]] = {}
-    for ca in cas:
-        period = ca.not_valid_before_utc, ca.not_valid_after_utc
-        periods_by_ca.setdefault(subject_of(ca), []).append(period)
-
-    # The name of the leaf's issuer, if that is an intermediate in the chain; otherwise empty.
-    needed = {subject_of(ca) for ca in cas if not is_root(ca)} & {issuer_of(leaf)}
-    return [
-        TrustPeriods(
-            path, name.rfc4514_string(), periods, is_for_crls=False, is_needed=name in needed
-        )
-        for name, periods in periods_by_ca.items()
-        if (ca_expiry := max(end for _, end in periods)) < leaf.not_valid_after_utc
+    needed = intermediates_of_leaf(chain)
+    facts: list[TrustFact] = []
+    for renewals in by_authority(cas):
+        is_needed = any(ca in needed for ca in renewals)
+        expiry = max(ca.not_valid_after_utc for ca in renewals)
         # Any other CA is ignored if it had already expired when the leaf became valid.
-        and (name in needed or ca_expiry > leaf.not_valid_before_utc)
-    ]
+        if expiry < leaf.not_valid_after_utc and (is_needed or expiry > leaf.not_valid_before_utc):
+            facts.append(_periods_of(path, renewals, is_needed=is_needed))
+    return facts
+
+
+def _periods_of(path: Path, renewals: Certificates, *, is_needed: bool) -> TrustPeriods:
+    """Return the validity periods of one CA's certificates."""
+    name = subject_of(renewals[0]).rfc4514_string()
+    periods = [(ca.not_valid_before_utc, ca.not_valid_after_utc) for ca in renewals]
+    return TrustPeriods(path, name, periods, is_for_crls=False, is_needed=is_needed)
 
 
 def _crl_facts(path: Path, crls: Sequence[_Crl], authorities: Certificates) -> Iterator[TrustFact]:

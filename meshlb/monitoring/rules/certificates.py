@@ -6,10 +6,14 @@ problem. A `TrustWarning` is about a CA, a revocation list, a token or a backend
 
 from collections.abc import Iterator
 from datetime import UTC, datetime
-from typing import Final
+from operator import attrgetter
+from typing import TYPE_CHECKING, Final
 
 from meshlb.monitoring.findings.finding import ERROR, WARNING, Finding, FindingType
 from meshlb.monitoring.rules.evidence import Evidence
+
+if TYPE_CHECKING:
+    from meshlb.config.certificates.trust import TrustWarning
 
 EXPIRING: Final = FindingType(
     "certificates",
@@ -21,14 +25,16 @@ INVALID: Final = EXPIRING.stage(ERROR, "The certificate {file} is not valid", de
 NOT_YET_VALID: Final = EXPIRING.stage(
     ERROR, INVALID.text, detail="it begins at {begins:%Y-%m-%d %H:%M} UTC"
 )
-TRUST_PROBLEM: Final = FindingType("certificates", WARNING, "The {what}", detail="{file}: {remedy}")
+TRUST_PROBLEM: Final = FindingType(
+    "certificates", WARNING, "The {what}", detail="{files}: {remedy}"
+)
 """The finding for a `TrustWarning` without an expiry date; the warning supplies the text."""
 TRUST_EXPIRY: Final = FindingType(
     "certificates",
     WARNING,
     "The {thing} expires soon, at {ends:%Y-%m-%d %H:%M} UTC",
     text="The {what}",
-    detail="{file}: {remedy}",
+    detail="{files}: {remedy}",
 )
 """The finding for a `TrustWarning` with an expiry date. Its id stays the same at the expiry."""
 ORDER_FAILED: Final = FindingType(
@@ -53,10 +59,16 @@ def certificate_findings(evidence: Evidence) -> Iterator[Finding]:
                 file=lifetime.path, condition=condition, begins=not_before, ends=not_after
             )
 
+    # The warnings about one CA in several files would get the same id, so they share a finding.
+    by_problem: dict[str, list[TrustWarning]] = {}
     for warning in evidence.trust_warnings:
+        by_problem.setdefault(warning.what, []).append(warning)
+    for warnings in by_problem.values():
+        warning = max(warnings, key=attrgetter("is_error"))
+        files = [*dict.fromkeys(str(each.path) for each in warnings)]
         severity = ERROR if warning.is_error else WARNING
         finding_type = TRUST_EXPIRY if warning.ends else TRUST_PROBLEM
-        yield finding_type(severity=severity, file=warning.path, **warning._asdict())
+        yield finding_type(severity=severity, file=warning.path, files=files, **warning._asdict())
 
     for acme_certificate in evidence.status.certificates:
         if acme_certificate.reason:

@@ -74,3 +74,12 @@ def test_no_damaged_list_breaks_the_check(tmp_path):
     for at in range(len(der)):
         path.write_bytes(der[:at] + bytes([der[at] ^ 1]) + der[at + 1 :])
         assert all(fact.path in (ca.ca, path) for fact in read_ca_facts(ca.ca, path))
+
+
+def test_a_successor_with_the_same_name_does_not_renew_a_ca_unless_it_has_its_key(tmp_path):
+    old, bundle = Authority(tmp_path, "ca"), tmp_path / "bundle"
+    (tmp_path / "renewed").mkdir()
+    renewed = Authority(tmp_path / "renewed", "ca", key=old.key)
+    for successor, period_counts in ((other(old, "ca"), [1, 1]), (renewed, [2])):
+        bundle.write_bytes(old.ca.read_bytes() + successor.ca.read_bytes())
+        assert [len(fact.periods) for fact in read_ca_facts(bundle, None)] == period_counts

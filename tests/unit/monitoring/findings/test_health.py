@@ -21,7 +21,8 @@ async def test_findings_include_certificate_files_that_have_expired_or_soon_will
     sources.member.mesh.membership.ties.tie = NO_TIE
     sources.serving.plane.are_rooms_fenced = False
     sources.member.reloader.certificate_dates = MagicMock(
-        lifetimes=lifetimes, trust_warnings_at=lambda now: [lists]
+        lifetimes=lifetimes,
+        trust_warnings_at=lambda now: [lists, lists._replace(path=Path("b.crl"))],
     )
     found = Health(sources, MagicMock(outages=tuple), {}).findings(fake.status(), fake.members())
     assert [(each.severity, each.text) for each in found] == [
@@ -30,4 +31,6 @@ async def test_findings_include_certificate_files_that_have_expired_or_soon_will
         ("error", "The revocation list expired"),
         ("warning", "The certificate 3.pem expires soon"),
     ]
+    assert "ca.crl" in found[2].sentence
+    assert "b.crl" in found[2].sentence
     assert found[-1].sentence.count("expires soon") == 1
