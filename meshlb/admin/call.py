@@ -94,15 +94,17 @@ class Call:
 
     async def read_body(self, bytes_max: int) -> bytes:
         """Return the body of the request; raise `AdminError` if it exceeds `bytes_max`."""
+        too_large = AdminError(413, "too_large", f"the body must have at most {bytes_max} bytes")
+        announced = self.request.headers.get("content-length")
+        if announced is not None and whole_number(announced, at_most=bytes_max) is None:
+            raise too_large
         content = bytearray()
         try:
             async with aclosing(self.request.stream()) as chunks:
                 async for chunk in chunks:
                     content += chunk
                     if len(content) > bytes_max:
-                        raise AdminError(
-                            413, "too_large", f"the body must have at most {bytes_max} bytes"
-                        )
+                        raise too_large
         except ClientDisconnect:
             raise bad_request("the body is incomplete") from None
         return bytes(content)

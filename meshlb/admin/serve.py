@@ -168,7 +168,8 @@ async def _report_bugs(app: ASGIApp, scope: Scope, receive: Receive, send: Send)
 
     async def send_unless_gone(message: Message) -> None:
         # A client may hang up at any time. Its request must still end as usual, and be logged.
-        with suppress(ClientDisconnectedError):
+        # The stream is busy while Hypercorn closes it for that reason.
+        with suppress(ClientDisconnectedError, trio.BusyResourceError):
             await send(message)
 
     try:

@@ -217,3 +217,13 @@ async def test_the_port_is_served_again_after_accepting_has_failed(monkeypatch) 
     monkeypatch.setattr(trio.SocketListener, "accept", fail_once)
     async with served(FakeNode()) as bound, client_of(bound) as client:
         assert (await client.get("/healthz")).status_code == 200
+
+
+async def test_a_body_is_refused_by_its_announced_length_before_it_is_sent() -> None:
+    head = "PUT /v1/configuration HTTP/1.1\r\nHost: {}\r\nContent-Length: 9000000000\r\n\r\n"
+    async with (
+        served(FakeNode()) as bound,
+        await trio.open_tcp_stream(bound.host, bound.port) as stream,
+    ):
+        await stream.send_all(head.format(bound).encode())
+        assert (await stream.receive_some()).startswith(b"HTTP/1.1 413")
