@@ -223,6 +223,10 @@ class ProxyCounters:
     """The number of other tunnels that a rebalance has closed, by `ConnectionKind`."""
     access_lines_lost: int = 0
     """Lines of access logs that could not be written."""
+    access_lines_over_limit: int = 0
+    """Those of the lost lines that were dropped because too many were waiting."""
+    failing_access_logs: Counter[str] = field(default_factory=Counter)
+    """1 for each log whose last batch has failed, by its destination, a newline and the reason."""
     spans_lost: int = 0
     """Tracing spans that could not be delivered to a collector."""
     response_heads_refused: int = 0
@@ -271,6 +275,7 @@ class WorkerCounters:
         ended.tunnels = ended.websockets = ended.idle_upstreams = 0
         ended.tunnels_at.clear()
         ended.tunnels_of.clear()
+        ended.proxy.failing_access_logs.clear()
         ended.proxy.buffers.memory_bytes = ended.proxy.buffers.disk_bytes = 0
         for listener in ended.proxy.listeners.values():
             listener.connections = listener.full_by_limit = listener.full_by_descriptors = 0

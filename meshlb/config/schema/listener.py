@@ -368,7 +368,8 @@ class ListenerSettings(DeclaredTable):
     [a line when they end](monitoring/requests.md#connections-and-tunnels).
 
     Lines are written once a second. A file is reopened each time, so you can rotate it without a
-    signal. URLs may contain secrets, so only the file's owner and group get access to it.
+    signal. URLs may contain secrets, so only the file's owner and group get access to it. A named
+    pipe stays open, so that its reader goes on.
 
     `"stdout"` and `"stderr"` are the node's own streams, whatever they are connected to. `"syslog"`
     is the local server at `/dev/log`; `"syslog:…"` takes the parameters of nginx, and sends by UDP

@@ -503,7 +503,7 @@ def _client_limit_usages(parts: LimitedParts, proxy: ProxyCounters) -> Iterator[
         where="",
         most=ACCESS_LINES_MAX,
         is_reached=False,
-        times=proxy.access_lines_lost,
+        times=proxy.access_lines_over_limit,
         beyond="further lines are lost",
     )
 

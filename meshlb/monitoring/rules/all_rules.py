@@ -25,6 +25,7 @@ from meshlb.monitoring.rules import (
     storage,
     symptoms,
 )
+from meshlb.monitoring.rules.access_logs import access_log_findings
 from meshlb.monitoring.rules.client_header import client_header_findings
 from meshlb.monitoring.rules.evidence import Evidence
 from meshlb.monitoring.rules.fallbacks import fallback_findings
@@ -124,6 +125,11 @@ RULES: Final = (
     Rule(
         from_live_node=lambda sources, _: tracing_findings(
             sources.member.reloader.settings.listeners, sources.serving.plane.tracers.failure
+        )
+    ),
+    Rule(
+        from_live_node=lambda sources, _: access_log_findings(
+            sources.member.reloader.settings, sources.serving.counters().proxy.failing_access_logs
         )
     ),
     Rule(from_live_node=lambda sources, evidence: sources.left_behind.findings(evidence)),

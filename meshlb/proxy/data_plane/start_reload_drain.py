@@ -199,6 +199,7 @@ class DataPlane:
         self.pools: Mapping[PoolName, Pool] = self._factory.make_initial_pools(settings)
         self._resources = ListenerResources(self._factory, settings)
         self._check_writable(settings)
+        self._access_logs.hold_pipes(settings)
         self._factory.tracers.prepare(settings.listeners)
         self._create_runtime_parts(known_backends)
 
@@ -538,6 +539,7 @@ class DataPlane:
 
         old_settings = self._settings
         self._settings = change.settings
+        self._access_logs.hold_pipes(change.settings)
         change.limit_plan.apply()
         self._factory.buffers.settings = change.settings.node.buffers
         for pool in changed_pools:

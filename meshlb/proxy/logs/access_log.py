@@ -4,7 +4,8 @@
 a second, so that a slow disk or reader delays no request. Each batch opens its file again, so log
 rotation needs no signal to the node. Several processes may write to the same destination: a batch
 is appended to a file with a single write, and goes to a pipe or socket in pieces of whole lines,
-which the kernel does not mix with those of others.
+which the kernel does not mix with those of others. A named pipe is also held open between batches,
+because its reader would take the last writer's close for the end of its input.
 """
 
 import errno
@@ -12,6 +13,7 @@ import os
 import socket
 import stat
 import tempfile
+import threading
 import time
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterable
@@ -23,7 +25,7 @@ from typing import Any, Final
 import structlog
 import trio
 
-from meshlb.config.schema import ListenerSettings, RedisSettings
+from meshlb.config.schema import ListenerSettings, RedisSettings, Settings
 from meshlb.config.values.log_destinations import STDERR, STDOUT, LogDestination, Syslog
 from meshlb.counters import ProxyCounters
 from meshlb.errors import ConfigError
@@ -84,9 +86,12 @@ class AccessLog:
     __slots__ = (
         "_counters",
         "_destination",
-        "_is_failing",
+        "_failure",
         "_is_torn",
         "_lines",
+        "_pipe",
+        "_pipe_lock",
+        "_reported_failure",
         "_unformatted",
         "_unwritten",
     )
@@ -101,9 +106,15 @@ class AccessLog:
         """Calls that each format one line, and add it to `_lines`."""
         self._unwritten: deque[bytes] = deque()
         """The lines of the batch that is being written, and any that an earlier batch has left."""
-        self._is_failing = False
+        self._failure = ""
+        """Why the last batch could not be written; empty if it could."""
+        self._reported_failure = ""
+        """This log's key in `failing_access_logs`; empty if it has none."""
         self._is_torn = False
         """Whether the last write to the file was partial, so that it may end within a line."""
+        self._pipe: int | None = None
+        """The descriptor that keeps a named pipe open."""
+        self._pipe_lock = threading.Lock()
 
     @property
     def pending_count(self) -> int:
@@ -116,6 +127,7 @@ class AccessLog:
             self._unformatted.run()
         if len(self._lines) + len(self._unwritten) >= LINES_MAX:
             self._counters.access_lines_lost += 1
+            self._counters.access_lines_over_limit += 1
             return
         self._lines.append(line)
 
@@ -145,26 +157,53 @@ class AccessLog:
         except OSError as error:
             self._counters.access_lines_lost += len(self._unwritten)
             self._unwritten.clear()
-            if not self._is_failing:
+            if not self._failure:
                 log.error(
                     "cannot write an access log; dropping its lines",
                     path=str(destination),
                     reason=describe(error),
                 )
-            self._is_failing = True
+            self._failure = describe(error)
         except Exception:
             report_bug("access logs")
             self._counters.access_lines_lost += len(self._unwritten)
             self._unwritten.clear()
         else:
-            if self._is_failing:
+            if self._failure:
                 log.info("writing an access log works again", path=str(destination))
-            self._is_failing = False
+            self._failure = ""
+
+    def report_failure(self) -> None:
+        """Let the counters show whether the last batch has failed; call this on the event loop."""
+        failing = self._counters.failing_access_logs
+        failing.pop(self._reported_failure, None)
+        self._reported_failure = self._failure and f"{self._destination}\n{self._failure}"
+        if self._reported_failure:
+            failing[self._reported_failure] = 1
+
+    def hold_pipe(self) -> None:
+        """Keep the destination open, if it is a named pipe that has a reader."""
+        if isinstance(self._destination, Path):
+            with suppress(OSError):  # The next batch tries again, and reports the reason.
+                if self._destination.is_fifo():
+                    self._replace_pipe(_open(self._destination))
+
+    def release_pipe(self) -> None:
+        """Close what `hold_pipe` or the last batch has kept open."""
+        self._replace_pipe(None)
+
+    def _replace_pipe(self, descriptor: int | None) -> None:
+        with self._pipe_lock:
+            if self._pipe is not None:
+                os.close(self._pipe)
+            self._pipe = descriptor
 
     def _write_to(self, path: Path) -> None:
         descriptor = _open(path)
         try:
-            if stat.S_ISREG(os.fstat(descriptor).st_mode):
+            mode = os.fstat(descriptor).st_mode
+            self._replace_pipe(os.dup(descriptor) if stat.S_ISFIFO(mode) else None)
+            if stat.S_ISREG(mode):
                 self._append(descriptor)
             else:
                 _write_to_stream(descriptor, self._unwritten)
@@ -198,6 +237,18 @@ class AccessLogs:
             return None
         return self._logs.setdefault(destination, AccessLog(destination, self._counters))
 
+    def hold_pipes(self, settings: Settings) -> None:
+        """Keep the named pipes of `settings` open, and no others.
+
+        This waits for no line, so that a reader outlives the old process of an upgrade.
+        """
+        wanted = {self.log_for(table.access_log) for table in settings.access_log_tables.values()}
+        for access_log in self._logs.values():
+            if access_log in wanted:
+                access_log.hold_pipe()
+            else:
+                access_log.release_pipe()
+
     async def run(self) -> None:
         """Write the queued lines about every `WRITE_EVERY_S`, until cancelled."""
         # Each log has its own lock, so that a destination that hangs delays no other one.
@@ -222,6 +273,7 @@ class AccessLogs:
         for access_log in self._logs.values():
             if access_log.pending_count:
                 access_log.write(access_log.take_batch())
+            access_log.release_pipe()
 
 
 async def _write_batch(access_log: AccessLog, lock: trio.Lock) -> None:
@@ -239,6 +291,7 @@ async def _write_batch(access_log: AccessLog, lock: trio.Lock) -> None:
                 # No thread can be started. Write on the event loop, but without the pauses between
                 # datagrams, which would delay clients.
                 access_log.write(lines, pause=lambda _: None)
+        access_log.report_failure()
 
 
 def check_log_files(
@@ -249,8 +302,9 @@ def check_log_files(
 ) -> None:
     """Open the file of each `access_log` once, to find out whether it can be written.
 
-    A syslog server is not tried, because it may start later. If `creates` is False, a missing file
-    is not created; its folder is tested with a temporary file instead.
+    A syslog server is not tried, because it may start later. Of a named pipe only the permissions
+    are checked, because closing it would end its reader. If `creates` is False, a missing file is
+    not created; its folder is tested with a temporary file instead.
 
     Raises:
         ConfigError: a file cannot be written, for a reason that will not go away without a change.
@@ -262,13 +316,15 @@ def check_log_files(
         if not isinstance(path, Path):
             continue
         try:
+            if path.is_fifo() and os.access(path, os.W_OK, effective_ids=True):
+                continue
             if creates or path in STREAMS or path.exists():
                 os.close(_open(path))
             else:
                 tempfile.TemporaryFile(dir=os.path.dirname(os.path.realpath(path))).close()
         except OSError as error:
-            if error.errno in DISK_FULL_ERRNOS or (error.errno == errno.ENXIO and path.is_fifo()):
-                continue  # Lines are dropped until the disk has space, or the pipe has a reader.
+            if error.errno in DISK_FULL_ERRNOS:
+                continue  # Lines are dropped until the disk has space.
             reason = f"{owner}: access_log {path}: {describe(error)}"
             if error.errno == errno.ENXIO and path.is_socket():
                 reason += f'; for a syslog socket, write "syslog:server=unix:{path}"'

@@ -4,6 +4,7 @@ import errno
 import json
 import os
 import re
+import select
 import socket
 import stat
 import threading
@@ -15,13 +16,16 @@ import pytest
 import trio
 from structlog.testing import capture_logs
 
-from meshlb.config.schema import ListenerSettings
+from meshlb.config import parse
+from meshlb.config.schema import ListenerSettings, Settings
 from meshlb.config.values.log_destinations import LOG_DESTINATION
 from meshlb.counters import ProxyCounters
 from meshlb.errors import ConfigError
+from meshlb.monitoring.rules.access_logs import access_log_findings
 from meshlb.proxy.logs import access_log
 from meshlb.proxy.logs.access_log import GAP_S_MAX, AccessLog, AccessLogs, check_log_files
 from tests.runtime.proxy.rig import eventually
+from tests.unit.config.samples import MINIMAL
 
 
 class LogOnDisk:
@@ -108,6 +112,7 @@ def test_a_transient_open_error_does_not_prevent_startup(scene, monkeypatch):
     listener = ListenerSettings.model_construct(name="web", access_log=scene.path)
     os.mkfifo(scene.path)
     check_log_files([listener])
+    scene.path.unlink()
     for number in (errno.ENOSPC, errno.EDQUOT):
         monkeypatch.setattr(access_log.os, "open", failing(number))
         check_log_files([listener])
@@ -127,7 +132,7 @@ def test_the_lines_that_wait_are_bounded(scene, monkeypatch):
     monkeypatch.setattr(access_log, "LINES_MAX", 2)
     scene.write(1, 2, 3)
     assert scene.numbers() == [1, 2]
-    assert scene.counters.access_lines_lost == 1
+    assert scene.counters.access_lines_lost == scene.counters.access_lines_over_limit == 1
 
 
 def test_a_slow_reader_gets_every_line_whole_and_in_order(scene, monkeypatch):
@@ -236,3 +241,44 @@ async def test_a_destination_that_hangs_delays_no_other_log(tmp_path, monkeypatc
             is_back.set()
         await until_written(hanging, text)
         nursery.cancel_scope.cancel()
+
+
+def settings_with(log: Path, folder: Path) -> Settings:
+    text = MINIMAL.replace("[[listener]]\n", f'[[listener]]\naccess_log = "{log}"\n')
+    return parse(text, directory=folder)
+
+
+def test_the_reader_of_a_named_pipe_sees_no_end_until_the_log_is_removed(tmp_path):
+    os.mkfifo(pipe := tmp_path / "pipe")
+    logs, settings = AccessLogs(ProxyCounters(), lambda: None), settings_with(pipe, tmp_path)
+    with open(os.open(pipe, os.O_RDONLY | os.O_NONBLOCK), "rb", buffering=0) as reader:
+        poll = select.poll()
+        poll.register(reader)
+        check_log_files(settings.listeners)
+        assert poll.poll(0) == [], "the check has hung up on the reader"
+        logs.hold_pipes(settings)
+        assert reader.read(99) is None  # This is not the end of the input, which would be b"".
+        logs.log_for(pipe).write([b"one\n"])
+        assert (reader.read(99), reader.read(99)) == (b"one\n", None)
+        logs.hold_pipes(settings_with(tmp_path / "file", tmp_path))
+        assert reader.read(99) == b""
+
+
+def test_an_unwritable_log_is_a_finding_with_its_cause_and_no_reached_limit(scene, tmp_path):
+    def findings(log: Path = scene.path) -> list[str]:
+        scene.log.report_failure()
+        failing = scene.counters.failing_access_logs
+        return [
+            each.sentence for each in access_log_findings(settings_with(log, tmp_path), failing)
+        ]
+
+    scene.path.mkdir()
+    scene.write(1)
+    (sentence,) = findings()
+    assert f"{scene.path} cannot be written" in sentence
+    assert "a directory" in sentence
+    assert scene.counters.access_lines_over_limit == 0
+    assert findings(tmp_path / "another") == []
+    scene.path.rmdir()
+    scene.write(2)
+    assert findings() == []
