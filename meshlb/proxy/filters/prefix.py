@@ -147,7 +147,7 @@ class Prefix(Filter):
         self, state: FilteredRequest, request: RequestHead, response: FilteredResponse
     ) -> None:
         if self.redirects_to_slash:
-            response.head = self._redirect_to_slash(response.head, response.body, request)
+            response.head = self._redirect_to_slash(response.head, request)
         response.head = self._map_response(response.head, request, response.origin)
 
     def edit_upgrade_response(
@@ -155,29 +155,23 @@ class Prefix(Filter):
     ) -> ResponseHead:
         return self._map_response(response, request, origin)
 
-    def _redirect_to_slash(
-        self, response: ResponseHead, body: bytes, request: RequestHead
-    ) -> ResponseHead:
+    def _redirect_to_slash(self, response: ResponseHead, request: RequestHead) -> ResponseHead:
         """Redirect browsers from a bare prefix to the URL with a slash, if `response` is a page.
 
         Relative links on the page would otherwise miss the backend. A client that does not ask for
         a page, or accepts anything, gets the backend's response, because such clients may not
-        follow redirects.
-
-        Args:
-            response: the response to a request for the bare prefix.
-            body: the first part of its body.
+        follow redirects. A browser may take any response without a `Content-Type` for a page.
         """
         if response.status != 200 or request.method not in (b"GET", b"HEAD"):
             return response
         content_type = response.field(b"content-type")
-        # Without a `Content-Type`, guess from the first byte whether the body is HTML.
-        if not (body.startswith(b"<") if content_type is None else _is_html(content_type)):
+        if content_type is not None and not _is_html(content_type):
             return response
         # From here on the response depends on `Accept`, which caches have to know.
         with_vary = response.with_fields(b"Vary: Accept\r\n" + response.lines_to_forward)
         accept = request.field(b"accept")
-        if accept is not None and b"text/html" not in accept.lower():
+        wants_page = content_type is not None if accept is None else b"text/html" in accept.lower()
+        if not wants_page:
             return with_vary
         _, question_mark, query = request.target.partition(b"?")
         # The URL is relative, because a proxy in front may have removed another prefix.

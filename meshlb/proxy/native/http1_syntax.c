@@ -765,7 +765,7 @@ without_conflicting_cookie(Span proxy_lines, Span backend_cookie)
 static void
 write_cookie_lines(Writer *to, Span lines, Span cookie_lines)
 {
-    int may_be_cached = 0, is_private = 0;
+    int may_be_cached = 0, is_private = 0, is_in_doubt = 0;
     Field field;
     while (next_field(&lines, &field)) {
         if (NAMED(field.name, "set-cookie"))
@@ -776,14 +776,13 @@ write_cookie_lines(Writer *to, Span lines, Span cookie_lines)
             continue;
         may_be_cached = 1;
         for (Span directive; next_item(&field.value, &directive);) {
-            const char *equals_sign = memchr(directive.at, '=', directive.size);
-            directive.size =
-                equals_sign == NULL ? directive.size : (size_t)(equals_sign - directive.at);
+            is_in_doubt |= memchr(directive.at, '"', directive.size) != NULL ||
+                           NAMED(directive, "must-understand");
             is_private |= NAMED(directive, "private") || NAMED(directive, "no-store");
         }
     }
     append(to, cookie_lines);
-    if (may_be_cached && !is_private)
+    if (may_be_cached && (is_in_doubt || !is_private))
         APPEND(to, NO_CACHE_LINE);
 }
 

@@ -466,8 +466,12 @@ def _no_cache_cookie_line(lines: bytes) -> bytes:
     has_dates = any(field_value(block, name) is not None for name in (b"expires", b"last-modified"))
     if cache_control is None and not has_dates:
         return b""
-    directives = {directive.partition(b"=")[0] for directive in list_items((cache_control or b"",))}
-    return b"" if directives & _NOT_SHARED else b'Cache-Control: no-cache="Set-Cookie"\r\n'
+    # `private="X-User"` protects only that field. Within quotes, `private` is not a directive at
+    # all, and `must-understand` lets a cache ignore `no-store` (RFC 9111 5.2.2.7 and 5.2.2.3).
+    directives = list_items((cache_control or b"",))
+    is_in_doubt = any(b'"' in item or item == b"must-understand" for item in directives)
+    is_private = not (is_in_doubt or _NOT_SHARED.isdisjoint(directives))
+    return b"" if is_private else b'Cache-Control: no-cache="Set-Cookie"\r\n'
 
 
 def _unchanged(lines: bytes) -> bytes:
