@@ -32,8 +32,9 @@ NOT_KEPT = {
 """The options that name a file which is not kept in memory, by the reason."""
 
 NOT_IN_METRICS = {
-    "ProxyCounters.access_lines_over_limit": "meshlb_access_log_lines_lost includes them",
-    "ProxyCounters.failing_access_logs": "a finding names each of them",
+    "Findings tell why lines of access logs are lost": (
+        *("ProxyCounters.access_lines_over_limit", "ProxyCounters.failing_access_logs"),
+    ),
     "Rollouts and findings read these": (
         *("ListenerCounters.brief_tunnels", "ListenerCounters.tunnel_use"),
         *("ListenerCounters.samples", "RequestCounters.discarded", "RequestCounters.redirects"),

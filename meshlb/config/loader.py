@@ -30,6 +30,7 @@ from meshlb.config.faults.corrections import explain_syntax
 from meshlb.config.includes import IncludedFile
 from meshlb.config.marked_lines import MARK, unmarked
 from meshlb.config.own_file import OwnFile, keep_common_seeds, merge_own_document
+from meshlb.config.read_once import once, remembering_files
 from meshlb.config.schema import Inclusion, Settings
 from meshlb.config.values.include_patterns import matches, patterns_in
 from meshlb.config.values.kinds import SECRET
@@ -278,6 +279,7 @@ def _merge_own_file(
     return own_file
 
 
+@remembering_files()
 def _validate(
     document: dict[str, Any],
     directory: Path,
@@ -431,7 +433,7 @@ def _read_named_files(document: dict[str, Any], directory: Path) -> Iterator[str
         for option_path, raw in paths.find(document, pattern):
             if isinstance(raw, str):
                 try:
-                    reader(directory / raw)
+                    once(reader)(directory / raw)
                 except ValueError as error:
                     yield f"{paths.show(option_path)}: {error}"
     yield from _repeated_tokens(document, directory)
@@ -453,7 +455,7 @@ def _repeated_tokens(document: dict[str, Any], directory: Path) -> Iterator[str]
         for option_path, raw in paths.find(document, pattern):
             option = paths.show(option_path)
             try:
-                first_option = option_by_token.setdefault(read_token(directory / raw), option)
+                first_option = option_by_token.setdefault(once(read_token)(directory / raw), option)
             except ValueError, TypeError:
                 continue  # Other checks report this.
             if first_option != option:

@@ -42,9 +42,7 @@ MEMORY_BYTES_PER_BYTE: Final = 64
 """How much more memory RE2 may use for each byte of the expression's text."""
 
 UNUSED_EXPRESSIONS_MAX: Final = 256
-"""The most expressions that stay compiled although no route uses them, such as those of a
-configuration that has just been validated.
-"""
+"""The most expressions that stay compiled although no settings and no route refer to them."""
 
 Span = tuple[int, int]
 """Where a group begins and ends; both are -1 if it has no part in the match."""

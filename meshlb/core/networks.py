@@ -6,10 +6,10 @@ such as `10.0.0.0/8`, and turns them into sorted ranges at the first look-up.
 
 import ipaddress
 import re
-from bisect import bisect_right
+from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Sequence
 from functools import cached_property
-from itertools import pairwise
+from itertools import batched, pairwise
 from typing import Any, Final
 
 ALL_NETWORKS: Final = ("0.0.0.0/0", "::/0")
@@ -99,15 +99,20 @@ class Networks(tuple[str, ...]):
 
     def covers(self, others: Networks) -> bool:
         """Return whether all addresses of `others` are in these networks."""
-        return Networks((*self, *others))._bounds == self._bounds
+        # Stop at the first range that is not covered, so that a long list is not read whole.
+        return all(
+            (index := bisect_right(self._bounds, first)) % 2 == 1 and end <= self._bounds[index]
+            for first, end in batched(others._bounds, 2, strict=True)
+        )
 
     def overlaps(self, others: Networks) -> bool:
         """Return whether some address is both in these networks and in `others`."""
-        return Networks((*self, *others))._size < self._size + others._size
-
-    @property
-    def _size(self) -> int:
-        return sum(self._bounds[1::2]) - sum(self._bounds[::2])
+        few, many = sorted((self._bounds, others._bounds), key=len)
+        # A range overlaps if it starts within another one, or if another one starts within it.
+        return any(
+            (index := bisect_right(many, first)) % 2 == 1 or bisect_left(many, end) > index
+            for first, end in batched(few, 2, strict=True)
+        )
 
     @cached_property
     def _bounds(self) -> list[int]:

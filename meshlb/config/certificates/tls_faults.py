@@ -40,6 +40,7 @@ from meshlb.config.certificates.loading import (
 )
 from meshlb.config.certificates.tls_policy import allowed_params, trial_context
 from meshlb.config.paths import OptionPath
+from meshlb.config.read_once import once
 from meshlb.text.host_port import split_port
 
 ACME_NAMES_MAX: Final = 100
@@ -334,13 +335,18 @@ def _pair_faults(
         yield f'{key_path} = "{table["key"]}": is not the key of the certificate in {table["cert"]}'
         return chain
 
-    # Let OpenSSL judge the chain's strength. Between nodes, the security level may be higher.
-    trial = trial_context(to_node=option_path[:1] == ("cluster",))
+    to_node = option_path[:1] == ("cluster",)
     try:
-        return load_certificate(trial, directory / table["cert"], directory / table["key"])
+        return _try_pair(directory / table["cert"], directory / table["key"], to_node=to_node)
     except ValueError as error:
         yield f"{paths.show(option_path, 'cert')}: {error}"
     return ()
+
+
+@once
+def _try_pair(cert: Path, key: Path, *, to_node: bool) -> Certificates:
+    """Let OpenSSL judge a chain's strength. Between nodes, the security level may be higher."""
+    return load_certificate(trial_context(to_node=to_node), cert, key)
 
 
 def _load_cas(path: Path) -> Certificates:
@@ -363,7 +369,7 @@ def _read_file_option[Content](
     file_name = table.get(str(option_path[-1]))
     if isinstance(file_name, str) and file_name:
         try:
-            return reader(directory / file_name)
+            return once(reader)(directory / file_name)
         except ValueError as error:
             yield f"{paths.show(option_path)}: {error}"
     return None

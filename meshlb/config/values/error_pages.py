@@ -11,6 +11,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, Final
 
+from meshlb.config.read_once import once
 from meshlb.config.values.kinds import entry_fault, public_kind, show_size
 from meshlb.core.protocols.http.error_pages import (
     HTML,
@@ -57,7 +58,7 @@ def _read_pages_of_status(key: str, raw_files: Any, directory: Path) -> tuple[Er
     if not names or not all(isinstance(name, str) and name for name in names):
         raise entry_fault(key, "expected a file, or a list of files")
     try:
-        return tuple(read_page(directory / name) for name in names)
+        return tuple(once(read_page)(directory / name) for name in names)
     except ValueError as error:
         raise entry_fault(key, str(error)) from None
 

@@ -738,6 +738,26 @@ HEADER_VALUES: Final = _value_conditions_kind("header names", _is_header_name, _
 NAMED_VALUES: Final = _value_conditions_kind("names", _has_valid_name_length)
 
 
+class _ExpressionText(str):
+    """The text of a regular expression, which keeps it compiled for as long as the settings live.
+
+    `expression_of` returns an expression again while anything refers to it.
+    """
+
+    __slots__ = ("_compiled",)
+    _compiled: object
+
+    @classmethod
+    def of(cls, text: str, compile_text: Callable[[str], object]) -> str:
+        kept = cls(text)
+        kept._compiled = compile_text(str(text))
+        return kept
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        """Pickle only the text for workers."""
+        return str, (str(self),)
+
+
 def expression(compile_text: Callable[[str], object], example: str) -> ValueKind:
     """Return a kind for regular expressions that `compile_text` accepts; they stay strings."""
 
@@ -745,10 +765,9 @@ def expression(compile_text: Callable[[str], object], example: str) -> ValueKind
         if not _require_string(raw) or not raw.isprintable():
             raise ValueError("not printable")
         try:
-            compile_text(raw)
+            return _ExpressionText.of(raw, compile_text)
         except ExpressionError as error:
             raise _custom_error(str(error)) from None
-        return str(raw)
 
     return public_kind(f"a regular expression in the syntax of RE2, such as `'{example}'`", read)
 
@@ -759,16 +778,17 @@ def _regex_conditions_kind(keys_description: str, is_name: Callable[[str], objec
     def read(raw: Any, directory: Path) -> HeaderFields:
         if not isinstance(raw, Mapping) or not raw:
             raise ValueError("not a table")
+        pairs = []
         for name, value in raw.items():
             if not is_name(name):
                 raise entry_fault(name, "is not a valid name")
             if not isinstance(value, str):
                 raise entry_fault(name, "expected a regular expression in quotes")
             try:
-                expression_of(value)
+                pairs.append((name, _ExpressionText.of(value, expression_of)))
             except ExpressionError as error:
                 raise entry_fault(name, str(error)) from None
-        return HeaderFields(raw.items())
+        return HeaderFields(pairs)
 
     return ValueKind(
         f"a table of {keys_description}, each with a regular expression", read, is_text=False

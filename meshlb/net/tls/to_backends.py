@@ -6,6 +6,7 @@ The latest TLS session of each backend is kept, so that the next handshake can r
 __lazy_modules__ = ["meshlb.config.certificates.loading", "meshlb.config.certificates.tls_policy"]
 
 import copy
+import hashlib
 import math
 import os
 import socket
@@ -58,7 +59,7 @@ class _BackendContext(ssl.SSLContext):
 
 
 _shared_contexts = weakref.WeakValueDictionary[object, _BackendContext]()
-"""The contexts that pools share, by their CAs and options; see `_shared_context`."""
+"""The contexts that pools share, by their files and options; see `_shared_context`."""
 
 
 class ServerNameError(Exception):
@@ -363,28 +364,29 @@ def _may_be_unknown_name(error: OSError) -> bool:
 
 
 def _shared_context(settings: PoolTlsSettings, *, is_http2: bool) -> _BackendContext:
-    """Return the context of another pool with the same CAs, or else a new one.
+    """Return the context of another pool with the same CAs and certificate, or else a new one.
 
     Parsing CAs takes long, and one BackendTLSPolicy can apply to hundreds of pools.
     """
-    # A context with a client certificate is not shared, nor one whose CAs cannot be compared.
-    if settings.cert is not None or (ca_version := _version_of_cas(settings)) is None:
-        return _new_context(settings, is_http2=is_http2)
-    key = ca_version, settings.verify, bool(settings.alt_names), settings.min_version, is_http2
+    if (version := _version_of_files(settings)) is None:
+        return _new_context(settings, is_http2=is_http2)  # This reports the unreadable file.
+    key = version, settings.verify, bool(settings.alt_names), settings.min_version, is_http2
     if (context := _shared_contexts.get(key)) is None:
         context = _new_context(settings, is_http2=is_http2)
-        if _version_of_cas(settings) == ca_version:  # A file may have been replaced meanwhile.
+        if _version_of_files(settings) == version:  # A file may have been replaced meanwhile.
             _shared_contexts[key] = context
     return context
 
 
-def _version_of_cas(settings: PoolTlsSettings) -> object:
-    """Return a value that changes with the CAs; None if they cannot be read."""
+def _version_of_files(settings: PoolTlsSettings) -> object:
+    """Return a value that changes with the CAs, certificate and key; None if one is unreadable."""
+    paths = settings.ca, settings.cert, settings.key
+    if not all(path is None or path.is_file() for path in paths):
+        return None
     try:
-        if settings.ca is not None:
-            return settings.ca.read_bytes() if settings.ca.is_file() else None
-        files = _files_of_system_cas() if settings.verify else ()
-        return frozenset((stat.st_ino, stat.st_size, stat.st_ctime_ns) for stat in files)
+        digests = tuple(path and hashlib.sha256(path.read_bytes()).digest() for path in paths)
+        files = _files_of_system_cas() if settings.verify and settings.ca is None else ()
+        return digests, frozenset((stat.st_ino, stat.st_size, stat.st_ctime_ns) for stat in files)
     except OSError:
         return None
 

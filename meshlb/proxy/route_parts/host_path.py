@@ -67,6 +67,7 @@ class HostPath:
     Attributes:
         host: a name in lower case, perhaps with wildcards, or a regular expression behind
             `EXPRESSION_MARK`; empty: any host.
+        host_expression: `host` compiled, if it is a regular expression.
         path: the path, prefix or pattern; empty: any path.
         is_exact: `path` is the entire path.
         is_string_prefix: `path` is a prefix that may end within a segment, as for `/img*`.
@@ -77,6 +78,7 @@ class HostPath:
     """
 
     host: bytes = b""
+    host_expression: Expression | None = None
     path: bytes = b""
     is_exact: bool = False
     is_string_prefix: bool = False
@@ -107,6 +109,12 @@ class HostPath:
             return self.path, PathKind.EXACT.value
         kind = PathKind.BEGINNING if self.is_string_prefix else PathKind.PREFIX
         return self.named_path, kind.value
+
+    def matches_host(self, requested_host: bytes) -> bool:
+        """Return whether the host that a client has requested matches; see `host_matches`."""
+        if (expression := self.host_expression) is None:
+            return host_matches(self.host, requested_host)
+        return len(requested_host) <= DNS_NAME_BYTES_MAX and expression.matches(requested_host)
 
     def url_parts_of(self, target: bytes, authority: bytes = b"") -> UrlParts:
         """Return the host, the query and the path captures of a request, for placeholders."""
@@ -142,11 +150,14 @@ def host_path_of(settings: RouteSettings | UnlessSettings) -> HostPath:
     """Return the host and path that `settings` describe."""
     host = (settings.host or "").lower().encode()
     path = settings.path or ""
+    host_expression = None
     if settings.host_regex is not None:
         host = EXPRESSION_MARK + settings.host_regex.encode()
+        host_expression = host_expression_of(settings.host_regex)
     if settings.path_regex is not None:
         return HostPath(
             host=host,
+            host_expression=host_expression,
             path=EXPRESSION_MARK + settings.path_regex.encode(),
             is_pattern=True,
             expression=path_expression_of(settings.path_regex),
@@ -159,6 +170,7 @@ def host_path_of(settings: RouteSettings | UnlessSettings) -> HostPath:
     )
     return HostPath(
         host=host,
+        host_expression=host_expression,
         path=normalise(path.encode()),
         is_exact=settings.exact,
         is_string_prefix=is_string_prefix,
@@ -200,13 +212,10 @@ def is_host_pattern(host: bytes) -> bool:
 
 
 def host_matches(host: bytes, requested_host: bytes) -> bool:
-    """Return whether the `host` of a route matches the host that a client has requested.
+    """Return whether a route's `host`, which is not a regex, matches the requested one.
 
     `*.` stands for exactly one label, and `**.` for one or more. An empty `host` matches any host.
     """
-    if host.startswith(EXPRESSION_MARK):
-        expression = host_expression_of(host[1:].decode())
-        return len(requested_host) <= DNS_NAME_BYTES_MAX and expression.matches(requested_host)
     if is_host_pattern(host):
         return path_patterns.matches(path_patterns.pieces_of(host), requested_host)
     if host.startswith(b"**."):

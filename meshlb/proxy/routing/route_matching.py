@@ -24,6 +24,7 @@ and path, and if the listener has no `address_rules`. Otherwise `RouteTable.sele
 again, and checks the conditions.
 """
 
+from bisect import insort
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
@@ -32,7 +33,7 @@ from typing import Final
 
 from meshlb.bounded import BriefCache, HostMemo
 from meshlb.config.schema.client_checks import ClientChecksByHost
-from meshlb.core.expressions import Expression, host_expression_of
+from meshlb.core.expressions import Expression
 from meshlb.core.load.rate_limits import Limit
 from meshlb.core.protocols.http.forwarded import UNKNOWN_CLIENT
 from meshlb.core.protocols.http.path_readings import (
@@ -54,10 +55,8 @@ from meshlb.proxy.logins.password_check import PasswordCheck
 from meshlb.proxy.logins.route_login import LoginProof
 from meshlb.proxy.route_parts.host_path import (
     ASTERISK_TARGET,
-    EXPRESSION_MARK,
     HostPath,
     PathPattern,
-    host_matches,
     host_of,
     is_host_pattern,
     path_matches,
@@ -204,7 +203,7 @@ class RouteTable:
         """Indexes into `_ordered_routes`, by exact host; the empty key has all other routes."""
         for index, route in enumerate(self._ordered_routes):
             host = route.host_path.host
-            is_exact = b"*" not in host and not host.startswith(EXPRESSION_MARK)
+            is_exact = b"*" not in host and route.host_path.host_expression is None
             self._indexes_by_host.setdefault(host if is_exact else b"", []).append(index)
 
         routes = self._ordered_routes or _chain_by_host_path(routes)
@@ -400,7 +399,7 @@ class RouteTable:
             # The id of `not_found_route` is empty, like that of the first route.
             if route.id == selected.id and selected is not self.not_found_route:
                 return
-            if not host_matches(route.host_path.host, host):
+            if not route.host_path.matches_host(host):
                 yield route, "host"
             elif not any(PathTable.of([route], host).matching(path)):
                 yield route, "path"
@@ -595,8 +594,8 @@ class RouteTable:
                 ]
             matches += [
                 paths
-                for pattern, paths in self._pattern_hosts.items()
-                if host_matches(pattern, host)
+                for paths in self._pattern_hosts.values()
+                if paths.routes[0].host_path.matches_host(host)
             ]
             path_tables = tuple(paths for paths in (*matches, self._any_host) if paths is not None)
             for index, paths in enumerate(path_tables[:-1]):
@@ -608,7 +607,7 @@ class RouteTable:
         """Return the table for `host`. Clients choose it, so hosts with equal routes share one."""
         routes = []
         for route in self._ordered_routes_for(host):
-            if host_matches(route.host_path.host, host):
+            if route.host_path.matches_host(host):
                 routes.append(route)
                 if route.is_unconditional and not _has_path(route.host_path):
                     break  # No request gets further, so the later rules have no spellings here.
@@ -760,7 +759,7 @@ class PathTable:
         """Return a table of the `routes` that match `host`, in which the first match wins."""
         paths = cls()
         for route in routes:
-            if host_matches(route.host_path.host, host):
+            if route.host_path.matches_host(host):
                 paths._append_in_order(route)
                 paths._register(route)
         return paths
@@ -835,8 +834,8 @@ class PathTable:
         elif route.host_path.is_pattern:
             self._append_in_order(route)
         elif route.host_path.is_string_prefix:
-            self._string_prefixes.append((route.host_path.path, route))
-            self._string_prefixes.sort(key=lambda entry: -len(entry[0]))  # The longest comes first.
+            entry = route.host_path.path, route
+            insort(self._string_prefixes, entry, key=lambda entry: -len(entry[0]))
         else:
             prefix = route.host_path.path.rstrip(b"/")
             self._prefixes[prefix] = route
@@ -902,17 +901,14 @@ class HostPathMatcher:
     def __init__(self, route: Route) -> None:
         self.host_path = route.host_path
         self.expression = route.host_path.expression
-        is_host_regex = route.host_path.host.startswith(EXPRESSION_MARK)
-        self.host_expression = (
-            host_expression_of(route.host_path.host[1:].decode()) if is_host_regex else None
-        )
+        self.host_expression = route.host_path.host_expression
         self.paths = PathTable()
         self.paths._append_in_order(route)
 
     def matches(self, request: RequestHead, path: bytes) -> bool:
         """Return whether host and path match; `path` is the request's, after `compared_path`."""
         host = host_of(request.host)
-        return host_matches(self.host_path.host, host) and any(self.paths.matching(path))
+        return self.host_path.matches_host(host) and any(self.paths.matching(path))
 
 
 def skip_reason(

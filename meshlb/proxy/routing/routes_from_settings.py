@@ -50,7 +50,6 @@ from meshlb.proxy.filters.tracing import Tracing
 from meshlb.proxy.logins.password_check import Users
 from meshlb.proxy.route_parts.host_path import (
     HostPath,
-    host_matches,
     host_of,
     host_path_of,
     route_name_of,
@@ -443,7 +442,7 @@ class ListenerPools:
         site_host = self._sites.best_match(host)
         site_pool = self._sites.hosts[site_host].passthrough if site_host else None
         if site_pool and any(
-            route.host_path.host and host_matches(route.host_path.host, host.encode())
+            route.host_path.host and route.host_path.matches_host(host.encode())
             for route in self._configured_routes
         ):
             site_pool = None

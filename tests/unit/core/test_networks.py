@@ -1,6 +1,6 @@
 """Lists of networks, compared with the standard library."""
 
-from ipaddress import ip_address, ip_network
+from ipaddress import collapse_addresses, ip_address, ip_network
 
 import pytest
 from hypothesis import given
@@ -55,3 +55,14 @@ def test_a_network_reaches_exactly_from_its_first_address_to_its_last(text):
 )
 def test_a_mapped_network_means_ipv4_addresses_unless_it_is_the_whole_range(text, is_found):
     assert Networks([network_text(text)]).has(ip_address("192.0.2.1")) is is_found
+
+
+@given(st.lists(networks, max_size=5), st.lists(networks, max_size=5))
+def test_two_lists_cover_and_overlap_as_their_networks_do(ones, others):
+    def merged(listed, version):
+        return [*collapse_addresses(each for each in listed if each.version == version)]
+
+    one, other = Networks.of(ones), Networks.of(others)
+    assert one.covers(other) == all(merged(ones, v) == merged(ones + others, v) for v in (4, 6))
+    pairs = [(a, b) for a in ones for b in others if a.version == b.version]
+    assert one.overlaps(other) == any(a.overlaps(b) for a, b in pairs)

@@ -37,15 +37,23 @@ an escaped backslash is not taken for the start of `\%20`.
 """
 
 
-def check_expression(text: str) -> None:
-    """Raise `ExpressionError` unless a rule can use the regex `text`, with any other options."""
-    for decode in (None, decode_path, decode_parameter, unquote_to_bytes):
-        for flags in ("", "(?i)"):
-            if _compile(flags + text, decode).worst_case_work(SEARCHED_BYTES_MAX) > SEARCH_WORK_MAX:
-                raise ExpressionError(
-                    "expected an expression that is quick for any request, but this one may take"
-                    " too long; write `+` in place of counts such as `{1,200}`, or divide it"
-                )
+def check_expression(text: str) -> set[Expression]:
+    """Return each form in which a rule may use the regex `text`, whatever its other options are.
+
+    Raises:
+        ExpressionError: one of them is not valid, or too slow.
+    """
+    forms = {
+        _compile(flags + text, decode)
+        for decode in (None, decode_path, decode_parameter, unquote_to_bytes)
+        for flags in ("", "(?i)")
+    }
+    if any(form.worst_case_work(SEARCHED_BYTES_MAX) > SEARCH_WORK_MAX for form in forms):
+        raise ExpressionError(
+            "expected an expression that is quick for any request, but this one may take"
+            " too long; write `+` in place of counts such as `{1,200}`, or divide it"
+        )
+    return forms
 
 
 def _compile(regex: str, decode: Callable[[bytes], bytes] | None) -> Expression:

@@ -69,7 +69,9 @@ typedef struct {
     PathSearch search;
     FastPath *self;
     Facts *facts;
-    int needs_python; /* The search has stopped at a route that cannot decide alone. */
+    int needs_python; /* The search has stopped, and Python has to route the request. */
+    size_t
+        bytes_read; /* The size of the head, once for each route whose conditions were checked. */
 } RouteSearch;
 
 /* Returns whether the request meets the conditions of `route` other than host and path, or -1 with
@@ -82,6 +84,11 @@ meets_route_conditions(PathSearch *search, PyObject *route)
     PyObject *plan = use_route(route_search->facts, route);
     if (plan == NULL || AS(Plan, plan)->conditions == Py_None)
         return plan == NULL ? -1 : 1;
+    /* Each route's cache key is read from the head again, whereas Python parses the head once. */
+    if ((route_search->bytes_read += route_search->facts->head.size) > (size_t)WORK_MAX) {
+        route_search->needs_python = 1;
+        return 1;
+    }
     PyObject *is_met =
         get_decision(route_search->self, route_search->facts, AS(Plan, plan)->conditions);
     route_search->needs_python = is_met == Py_None;
@@ -126,7 +133,7 @@ find_plan(FastPath *self, Facts *facts, Span authority)
         may_be_misread(path_tables, path, decisions->restricts_access, WORK_MAX))
         Py_CLEAR(path_tables);
     if (path_tables != NULL) {
-        RouteSearch search = {{meets_route_conditions, NULL}, self, facts, 0};
+        RouteSearch search = {{meets_route_conditions, NULL}, self, facts, 0, 0};
         int found = 0;
         size_t regex_cost = 0;
         for (Py_ssize_t i = 0; !found && i < PyTuple_GET_SIZE(path_tables); i++) {

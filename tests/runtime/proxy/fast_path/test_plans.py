@@ -18,6 +18,7 @@ from meshlb.core.protocols.http.request import RequestParser
 from meshlb.native import is_compiled
 from meshlb.proxy.fast_path.plan import plan_of
 from meshlb.proxy.plans.steps import Do
+from meshlb.proxy.routing.regex_budget import WORK_MAX
 from meshlb.proxy.routing.routes_from_settings import ListenerPools
 from tests.peers.twins.compiled import configurations
 from tests.runtime.proxy.fast_path.traffic import (
@@ -289,3 +290,42 @@ async def test_a_chunked_body_stays_in_c_until_it_exceeds_its_limit(tmp_path):
         await client.say(request[:1_000])
         await backend.head()
         assert (await client.response_to(request[1_000:])).status == 413
+
+
+@pytest.mark.parametrize("unusual", [[], [b"Proxy: x"]], ids=["in C", "in Python"])
+async def test_only_a_whole_private_response_needs_no_guard_for_its_cookie(tmp_path, unusual):
+    needs_guard = {
+        b"Private, max-age=9": False,
+        b"no-store": False,
+        b'max-age=9, private="X-User"': True,
+        b"max-age=9, private=X-User": True,
+        b'max-age=9, no-cache="X-A, private, X-B"': True,
+        b"max-age=9, must-understand, no-store": True,
+    }
+    async with known(tmp_path) as site:
+        for value, is_guarded in needs_guard.items():
+            response = ok(b"", b"Cache-Control: " + value)
+            _, answer = await exchange(site.client, site.backend, get(b"/", *unusual), response)
+            assert answer.all("cache-control")[1:] == [b'no-cache="Set-Cookie"'] * is_guarded, value
+
+
+async def test_python_routes_a_long_query_that_many_routes_would_each_read(tmp_path):
+    routes = "".join(
+        f'{{ query = {{ id = "{n}" }}, answer = {{ text = "{n}" }} }},' for n in range(99)
+    )
+    async with scripted(tmp_path, listener=f"routes = [{routes}]") as rig:
+        client = await rig.exchange(get(b"/?id=0"))
+        await client.message()
+        await client.say(get(b"/?%bid=98" % (b"f=red&" * 5_000)))
+        assert (await client.message()).body == b"98"
+        decided = rig.plane.stream_listeners[0].context.cache.decisions.callback_results
+        assert len(decided) <= WORK_MAX // 30_000 + 5
+
+
+@pytest.mark.parametrize("page", [ok(b"<p>"), ok(b"\n<p>"), ok_chunked(b"<p>")])
+async def test_a_browser_gets_the_slash_after_a_prefix_for_a_page_without_a_type(tmp_path, page):
+    async with scripted(tmp_path, **route('path = "/app", strip_prefix = "/app"')) as rig:
+        client, backend = await warmed_up(rig, get(b"/app/"), ok())
+        for accept, status in ((b"*/*", 200), (b"text/html", 302)):
+            _, answer = await exchange(client, backend, get(b"/app", b"Accept: " + accept), page)
+            assert answer.status == status

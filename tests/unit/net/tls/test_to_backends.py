@@ -147,3 +147,17 @@ async def test_a_connect_and_a_handshake_outlast_a_pause(autojump_clock, monkeyp
     with socket.create_server(("127.0.0.1", 0)) as server:
         tls = UpstreamTls(PoolTlsSettings(verify=False), pool="app")
         (await connect(Address(*server.getsockname()), tls, timeout_s=5.0)).close()
+
+
+def test_pools_share_a_context_only_while_their_files_have_the_same_content(tmp_path):
+    authority = Authority(tmp_path)
+
+    def context_with(files):
+        settings = PoolTlsSettings(ca=str(authority.ca), cert=str(files.cert), key=str(files.key))
+        return UpstreamTls(settings, pool="app").context
+
+    own = authority.sign("own")
+    first = context_with(own)
+    assert context_with(own) is first
+    assert context_with(authority.sign("other")) is not first
+    assert context_with(authority.sign("own")) is not first  # It is renewed in place.

@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from meshlb.cache_budget import budget
+from meshlb.config.schema import RouteSettings
 from meshlb.core.protocols.http.error_pages import ErrorPages
 from meshlb.core.protocols.http.request import RequestParser
 from meshlb.core.protocols.tls.names_and_tickets import DNS_NAME_BYTES_MAX
@@ -19,7 +20,7 @@ from meshlb.proxy.filters.login import Login
 from meshlb.proxy.filters.prefix import Prefix
 from meshlb.proxy.logins.password_check import Users
 from meshlb.proxy.logins.route_login import PasswordLogin
-from meshlb.proxy.route_parts.host_path import EXPRESSION_MARK, HostPath, host_matches, host_of
+from meshlb.proxy.route_parts.host_path import HostPath, host_of, host_path_of
 from meshlb.proxy.routing.conditions import CLIENTS_MAX, RouteConditions
 from meshlb.proxy.routing.route import NOT_FOUND_ROUTE, Route
 from meshlb.proxy.routing.route_matching import (
@@ -464,8 +465,9 @@ def test_neither_long_paths_nor_too_many_are_remembered() -> None:
 
 
 def test_an_expression_is_not_tried_on_a_host_that_is_longer_than_any_name() -> None:
-    assert host_matches(EXPRESSION_MARK + b"^a+$", b"a" * DNS_NAME_BYTES_MAX)
-    assert not host_matches(EXPRESSION_MARK + b"^a+$", b"a" * (DNS_NAME_BYTES_MAX + 1))
+    host_path = host_path_of(RouteSettings(host_regex="^a+$"))
+    assert host_path.matches_host(b"a" * DNS_NAME_BYTES_MAX)
+    assert not host_path.matches_host(b"a" * (DNS_NAME_BYTES_MAX + 1))
 
 
 def test_only_the_last_labels_of_a_host_are_searched_for_a_suffix() -> None:
