@@ -69,7 +69,7 @@ exclude one another. Beyond the limit, tests of that variable are unknown.
 MAP_ENTRIES_MAX: Final = 20_000
 """The most lines of a `map`, which may list thousands of redirects. A longer one is unknown."""
 
-PATHS_MAX: Final = 12
+PATHS_MAX: Final = 6
 """The most paths that `rewrite`s can give a request. With more, its path is unknown."""
 
 WORK_MAX: Final = 5_000_000
