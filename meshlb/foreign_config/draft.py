@@ -265,8 +265,6 @@ class LostRule:
         what: the option as it is written there, for the note.
         instead: what the user should do, for the note.
         places: returns the routes, listeners or requests to which it applied.
-        is_uncertain: the option is merely unknown, or is converted except for unusual spellings. A
-            running Ingress controller refuses nobody for such an option.
         title: if not empty, the refusals replace the rule permanently. They are then written as
             ordinary routes with this comment, and not marked for the user to remove.
     """
@@ -275,7 +273,6 @@ class LostRule:
     what: str
     instead: str
     places: AffectedGetter
-    is_uncertain: bool = False
     title: str = ""
 
 
@@ -293,8 +290,6 @@ class Draft:
         defaults: the advice for each default of the old proxy that meshlb does not share.
         mapped_ipv4_binds: the IPv4 listener addresses whose clients the old proxy accepts on an
             IPv6 socket, and so sees as `::ffff:a.b.c.d`.
-        is_part: whether this is an nginx snippet of an Ingress rather than a whole file. The
-            options of a snippet must stay on their routes.
         lost: the access rules that could not be converted, for which `closing` will add refusals.
     """
 
@@ -308,7 +303,6 @@ class Draft:
     pools: dict[str, PoolDraft] = field(default_factory=dict)
     defaults: dict[str, str] = field(default_factory=dict)
     mapped_ipv4_binds: set[Address] = field(default_factory=set)
-    is_part: bool = False
     lost: list[LostRule] = field(default_factory=list)
     _listener_names: set[str] = field(default_factory=set)
 
@@ -357,9 +351,8 @@ class Draft:
             self._set_mapped_ipv4(pool, listeners_by_pool.get(pool.name, ()))
             self._scale_weights(pool)
         self.pools = {name: pool for name, pool in self.pools.items() if pool.is_served}
-        if not self.is_part:
-            self._move_buffering_to_pools("buffer_requests")
-            self._move_buffering_to_pools("buffer_responses")
+        self._move_buffering_to_pools("buffer_requests")
+        self._move_buffering_to_pools("buffer_responses")
 
         listeners_by_port: dict[int, list[ListenerDraft]] = {}
         for listener in self.listeners:
@@ -371,8 +364,6 @@ class Draft:
                 listener.options.pop("first_route_wins", None)
             self._finish_certificates(listener, directory)
             if not (listener.routes or listener.has_target):
-                if self.is_part:
-                    continue
                 self.notes.add(
                     listener.place,
                     listener.title,
@@ -582,8 +573,6 @@ class Draft:
                     + f"line {first_line} already has a route for the same requests; left out",
                 )
         listener.routes = list(routes_by_conditions.values())
-        if self.is_part:
-            return  # The options of a snippet must stay on their routes.
 
         # If only refusals remain, clear them; `finish` drops a listener that has nothing to serve.
         if has_route_without_backend and all(

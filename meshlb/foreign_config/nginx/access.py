@@ -51,6 +51,7 @@ _CLOUDFLARE_NETWORK: Final = "173.245.48.0/20"
 address that it sends in `CF-Connecting-IP` to X-Forwarded-For as well.
 """
 
+_NESTING: Final = ("if", "limit_except", "location", "server")
 _NEVER_REFUSING: Final = ("allow", "break", "listen", "server_name")
 """Directives that refuse nobody, but that `as_lost_rule` would take for unknown ones."""
 _INHERITED_ACCESS_RULES: Final = (
@@ -126,34 +127,24 @@ def status_for_everybody(scope: Scope) -> int | None:
     return 403 if denies_all and not has_satisfy_any(scope) else None
 
 
-def may_refuse(directive: Directive, *, definitely: bool = False) -> bool:
-    """Return whether a directive, or one in its block, may refuse requests.
-
-    With `definitely`, a directive that is merely unknown does not count.
-    """
-    if directive.block is not None and directive.name in (
-        "if",
-        "limit_except",
-        "location",
-        "server",
-    ):
-        return any(may_refuse(child, definitely=definitely) for child in directive.block)
+def may_refuse(directive: Directive) -> bool:
+    """Return whether a directive, or one in its block, may refuse requests."""
+    if directive.block is not None and directive.name in _NESTING:
+        return any(map(may_refuse, directive.block))
     if directive.name in ("return", "rewrite", "try_files"):
         # These refuse by an error status, or by leading to something like a login page.
         target = "".join(
             directive.words[-1:] if directive.name != "rewrite" else directive.words[1:]
         )
         return is_error_return(directive) or suggests_access_control(target) is not None
-    lost_rule = None if directive.name in _NEVER_REFUSING else as_lost_rule(directive)
-    return lost_rule is not None and not (definitely and lost_rule.is_uncertain)
+    return directive.name not in _NEVER_REFUSING and as_lost_rule(directive) is not None
 
 
-def access_rules_of(scope: Scope, *, definitely: bool = False) -> set[tuple[str, ...]]:
+def access_rules_of(scope: Scope) -> set[tuple[str, ...]]:
     """Return the access rules of a location, in a form that can be compared with another's.
 
     Each rule is a tuple with the texts of its directives. So subtracting another location's result
-    leaves the rules that the other lacks. With `definitely`, rules that are only a guess are left
-    out.
+    leaves the rules that the other lacks.
     """
     rules = {
         tuple(
@@ -175,8 +166,7 @@ def access_rules_of(scope: Scope, *, definitely: bool = False) -> set[tuple[str,
         for directive in block.block or ():
             texts = (directive.text, *(child.text for child in directive.block or ()))
             if directive.name not in skipped and (
-                may_refuse(directive, definitely=definitely)
-                or _diverts_by_client(directive, definitely)
+                may_refuse(directive) or _diverts_by_client(directive)
             ):
                 rules.add((*texts, str(sets_hash)) if directive.name == "if" else texts)
             if directive.name == "set" or (directive.name == "if" and directive.find_last("set")):
@@ -186,14 +176,12 @@ def access_rules_of(scope: Scope, *, definitely: bool = False) -> set[tuple[str,
     return rules
 
 
-def _diverts_by_client(directive: Directive, definitely: bool) -> bool:
+def _diverts_by_client(directive: Directive) -> bool:
     """Return whether a directive is an `if` that may divert clients because of who they are."""
     diverts = directive.name == "if" and any(directive.find_all("return", "rewrite"))
     variable = directive.text.removeprefix("if").strip("( !$)").partition(" ")[0]
     # The variable is wrapped in a condition only so that its name can be judged.
-    diverts_by_client = diverts and depends_on_client(
-        unknown_condition(variable), definitely=definitely
-    )
+    diverts_by_client = diverts and depends_on_client(unknown_condition(variable))
     return diverts_by_client and variable not in ("https", "scheme")
 
 

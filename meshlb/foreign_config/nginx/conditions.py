@@ -73,10 +73,7 @@ PATHS_MAX: Final = 6
 """The most paths that `rewrite`s can give a request. With more, its path is unknown."""
 
 WORK_MAX: Final = 5_000_000
-SNIPPET_WORK_MAX: Final = 20_000
-"""The most values and cases that are combined for a server, and for an Ingress snippet, which a
-node reads while it serves. Once this budget is spent, all conditions are unknown.
-"""
+"""The most values and cases that are combined for a server; after that, conditions are unknown."""
 
 MAP_DEPTH_MAX: Final = 10
 TEXT_CHARACTERS_MAX: Final = 4_096
@@ -284,7 +281,6 @@ class Variables:
         maps: Mapping[str, Directive],
         known: Mapping[str, str],
         differing: Container[str] = (),
-        work: int = WORK_MAX,
         overwritten: Container[str] = (),
     ) -> None:
         """Start with no `set` executed.
@@ -293,7 +289,6 @@ class Variables:
             maps: the `geo` and `map` blocks, by the lower-case name of their variable.
             known: the variables that have the same value for all requests.
             differing: the variables for which meshlb sees another value than nginx did.
-            work: how much evaluation is allowed; see `WORK_MAX`.
             overwritten: the variables that modules or regex groups may overwrite, so that their
                 strict value is unknown.
         """
@@ -304,7 +299,7 @@ class Variables:
         """The values of each `map` at its first use, which nginx keeps if its source changes."""
         self._conditional_texts: dict[str, frozenset[str]] = {}
         """The possible texts of each variable that only conditional `set`s define, including ""."""
-        self._work_left = [work]  # It is in a list, so that the copies from `branch` share it.
+        self._work_left = [WORK_MAX]  # In a list, it is shared with the copies from `branch`.
         # The key is (the variable's name, whether these are its strict values).
         self._assigned: dict[tuple[str, bool], ConditionalValues] = {
             (name, strictly): [(ALWAYS, known[name])]

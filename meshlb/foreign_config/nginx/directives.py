@@ -183,14 +183,11 @@ class LostAccessRule(NamedTuple):
 
     Attributes:
         advice: the advice for the user.
-        is_uncertain: whether the directive is merely unknown, or is converted except for unusual
-            requests. A running Ingress controller refuses nobody for such a directive.
         where: narrows the refusal to some of the requests of the directive's block.
     """
 
     directive: Directive
     advice: str
-    is_uncertain: bool = False
     where: Condition = ALWAYS
 
 
@@ -200,15 +197,12 @@ def as_lost_rule(directive: Directive, *, in_stream: bool = False) -> LostAccess
     if has_no_effect(SourceKind.NGINX, directive.text):
         return None
     if name.lower() in ACCESS_DIRECTIVES or name in _ACCESS_RULE_ADVICE:
-        is_uncertain = name == "ssl_reject_handshake"
-        return LostAccessRule(
-            directive, _ACCESS_RULE_ADVICE.get(name, HOW_TO_REFUSE_ADVICE), is_uncertain
-        )
+        return LostAccessRule(directive, _ACCESS_RULE_ADVICE.get(name, HOW_TO_REFUSE_ADVICE))
     if name in (_STREAM_ADVICE_BY_NAME if in_stream else _HTTP_ADVICE_BY_NAME) or _refuses_nobody(
         name
     ):
         return None
-    return LostAccessRule(directive, _UNKNOWN_DIRECTIVE_ADVICE, is_uncertain=True)
+    return LostAccessRule(directive, _UNKNOWN_DIRECTIVE_ADVICE)
 
 
 def report_unused(scope: Scope, features: Container[str], notes: Notes) -> Iterator[LostAccessRule]:

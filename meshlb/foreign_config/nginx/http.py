@@ -51,7 +51,6 @@ from meshlb.foreign_config.nginx.pools import (
     seconds_of,
     tls_version_options,
 )
-from meshlb.foreign_config.nginx.redirects import is_error_return
 from meshlb.foreign_config.nginx.routes import read_routes
 from meshlb.foreign_config.nginx.server_draft import RouteDraft, ServerDraft
 from meshlb.foreign_config.nginx.shared_limits import PoolTimeouts, shared_limit
@@ -394,8 +393,7 @@ class _HttpReader:
         if "on" in {scope.use_value(name) for scope in scopes for name in ("gzip", "brotli")}:
             listener.options["compress"] = True
         _read_header_limits(socket, listener)
-        if not self.http_block.is_snippet:
-            self._read_underscores(socket, listener)
+        self._read_underscores(socket, listener)
         for scope in scopes:
             self._read_client_limits(scope, listener)
         read_log(scopes, listener, self.notes)
@@ -530,8 +528,7 @@ class _HttpReader:
         key = lost_rule.directive.place, lost_rule.directive.text, lost_rule.advice
         if key not in self.refused_requests:
             self.refused_requests[key] = []
-            is_uncertain = lost_rule.is_uncertain and not _refuses_by_query(lost_rule.directive)
-            self.draft.lost.append(LostRule(*key, self.refused_requests[key].copy, is_uncertain))
+            self.draft.lost.append(LostRule(*key, self.refused_requests[key].copy))
         return self.refused_requests[key]
 
     def _trusted_proxies(self, socket: ListenSocket) -> list[str]:
@@ -636,15 +633,6 @@ _AFTER_ALL_HOSTS: Final = (4, 0)
 """Sort keys that fit between those of `lookup_order`: one for the refusals for `lost_names`, just
 before the regexes, and one for the default server, after everything else.
 """
-
-
-def _refuses_by_query(directive: Directive) -> bool:
-    """Return whether a directive is an `if` that refuses a query parameter in `$request_uri`.
-
-    Routes test only the path there, so such a rule is certainly lost.
-    """
-    names_parameter = re.match(r"if \( ?\$request_uri ~\*? .*[\w)]=", directive.text)
-    return bool(names_parameter) and any(map(is_error_return, directive.block or ()))
 
 
 def _overlaps_pattern(host: str, patterns: Iterable[str]) -> bool:

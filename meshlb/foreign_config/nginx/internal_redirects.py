@@ -19,7 +19,6 @@ from meshlb.core.expressions import path_expression_of
 from meshlb.foreign_config.draft import NOT_FOUND, Options, refusal_option
 from meshlb.foreign_config.nginx import files as nginx_files
 from meshlb.foreign_config.nginx.access import (
-    access_rules_of,
     differing_address_variables,
     may_refuse,
 )
@@ -66,8 +65,6 @@ def _locations_for(
     start = server.location_rules.index(after) + 1 if after else 0
     indexes = {index for case in where for *_, index in server.rules_by_path.near(case)}
     for rule in (server.location_rules[index] for index in sorted(indexes) if index >= start):
-        # This enforces the limit on work for the snippet of an Ingress.
-        server.count_steps(1)
         overlap = all_of([where, rule.where])
         # A rule with `slashless_path` only redirects `/app` to `/app/`.
         if overlap and not rule.slashless_path and (after is None or certain_cases(overlap)):
@@ -113,7 +110,6 @@ def locations_for_target(server: ServerDraft, target: str) -> Iterator[Scope]:
             yield scope
             rewrites = server.rewrites_for(scope.blocks[0], one_of([path_criterion]))
             for directive in (*rewrites, *scope.blocks[0].find_all("try_files")):
-                server.count_steps(1)
                 next_target = "".join(
                     directive.words[1:2] if directive.name == "rewrite" else directive.words[-1:]
                 )
@@ -138,7 +134,6 @@ def refuse_if_server_refuses(
     )
     variables.assign("uri", path_in(path), UNCONDITIONAL)
     for if_block in server.scope.blocks[0].find_all("if"):
-        server.count_steps(1)
         refuses_by_path = "uri" in variables_in(if_block.text) and may_refuse(if_block)
         # The `strict` form of a condition is unknown wherever routes may differ from nginx.
         if refuses_by_path and (refused := certain_cases(variables.condition_of(if_block).strict)):
@@ -168,13 +163,7 @@ def refuse_if_target_restricted(
             - {rule for rule in server.access_rules(scope) if "uri" not in variables_in(rule[0])}
         )
     if skips_rules:
-        # For a rule that is only a guess, a running Ingress controller refuses nobody.
-        is_certain = any(
-            access_rules_of(target_scope, definitely=True) for target_scope in target_scopes
-        )
-        server.fail_closed(
-            where, LostAccessRule(directive, _INTERNAL_REDIRECT_ADVICE, is_uncertain=not is_certain)
-        )
+        server.fail_closed(where, LostAccessRule(directive, _INTERNAL_REDIRECT_ADVICE))
     return skips_rules
 
 

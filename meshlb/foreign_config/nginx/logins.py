@@ -234,11 +234,6 @@ def _read_auth_basic(scope: Scope, directive: Directive, http: HttpBlock) -> Opt
     if not file or variables_in(realm + file):
         http.add_lost_rule(directive, _NO_USER_FILE_ADVICE)
         return {}
-    # A snippet is from an annotation of an Ingress, whose author must not make the node open files.
-    if http.is_snippet:
-        advice = "refuses everybody, because a snippet cannot name a file; use `auth-secret`"
-        http.notes.add_for_line(directive, advice)
-        return refusal_option(403)
     path = http.directory / file
     try:
         read_users(path)
@@ -379,11 +374,7 @@ def _read_subrequest(
             continue
         elif _is_informational_header(name):
             http.notes.add_for_line(directive, "the login service does not get this header")
-        elif (
-            value in _SHAREABLE_VALUES
-            and not http.is_snippet
-            and _set_for_listener(directive, listener_options)
-        ):
+        elif value in _SHAREABLE_VALUES and _set_for_listener(directive, listener_options):
             http.notes.add_for_line(directive, "all backends of the listener get this header too")
         else:  # The value may be a password, which no note should show.
             http.add_lost_rule(

@@ -334,8 +334,6 @@ def tls_to_backends(
     upstream: str,
     directory: Path,
     notes: Notes,
-    *,
-    is_snippet: bool = False,
 ) -> Options:
     """Return the `tls` of a pool; as in nginx, backends are only verified if the file says so.
 
@@ -343,15 +341,13 @@ def tls_to_backends(
         module: the prefix of the directives, `proxy_` or `grpc_`.
         upstream: the name that certificates need to have if `ssl_name` gives no other.
         directory: the folder to which file names are relative.
-        is_snippet: whether this is from an Ingress, whose author must not make the node look at
-            files.
     """
     verifies = scope.use_value(f"{module}ssl_verify") == "on"
     tls: Options = {"verify": verifies}
     authority = scope.use_last(f"{module}ssl_trusted_certificate")
     if verifies and authority is not None:
         tls["ca"] = str(directory / authority.value)
-        if not is_snippet and not os.path.isfile(tls["ca"]):
+        if not os.path.isfile(tls["ca"]):
             notes.add_for_line(authority, "found no such file; put it there, and import again")
     if not verifies:
         scope.use_last(f"{module}ssl_crl")  # Otherwise it is a lost access rule.
@@ -434,8 +430,6 @@ class HttpBlock:
             are added that refuse their requests.
         module_variables: the variables that modules and named regex groups set outside of servers.
         zones: the rate limits of `limit_req_zone` by name, to which `limit_req` refers.
-        is_snippet: whether the block is only the frame around a snippet of nginx configuration
-            from an Ingress. Its author must not make the node look at any path.
     """
 
     def __init__(self, draft: Draft, http: Directive, directory: Path) -> None:
@@ -443,7 +437,6 @@ class HttpBlock:
         self.notes = draft.notes
         self.defaults = draft.defaults
         self.directory = directory
-        self.is_snippet = draft.is_part
         self.upstreams = {upstream.value: upstream for upstream in http.find_all("upstream")}
         self.maps = {
             sole_variable(block.words[-1]).lower(): block
@@ -462,9 +455,7 @@ class HttpBlock:
     def tls_for(self, scope: Scope, module: str, host: str) -> Options:
         """Return the TLS options for backends that `proxy_pass` or `grpc_pass` names."""
         name = host if host.lower() in self._upstream_names else ""
-        return tls_to_backends(
-            scope, module, name, self.directory, self.notes, is_snippet=self.is_snippet
-        )
+        return tls_to_backends(scope, module, name, self.directory, self.notes)
 
     def pool_for(
         self, source_line: SourceLine, host: str, tls: Options | None, *, http2: bool

@@ -8,6 +8,7 @@ from typing import Final
 from meshlb.config.schema.route import OWN_PLACES
 from meshlb.foreign_config.addresses import invalid_address_advice
 from meshlb.foreign_config.draft import NOT_FOUND, Options, is_valid_option, refusal_option
+from meshlb.foreign_config.nginx import files as nginx_files
 from meshlb.foreign_config.nginx.conditions import certain_cases, depends_on_client, escape_path
 from meshlb.foreign_config.nginx.directives import LostAccessRule, as_lost_rule
 from meshlb.foreign_config.nginx.internal_redirects import (
@@ -96,12 +97,10 @@ def read_proxy_pass(
         advice = "the backend also gets the requests for which there is no file"
         fallback = "".join(try_files.words[-1:])
         if fallback.startswith("="):
-            # For an uncertain rule, an import refuses the requests, but a running Ingress
-            # controller does not.
-            server.fail_closed(in_location, LostAccessRule(try_files, advice, is_uncertain=True))
+            server.fail_closed(in_location, LostAccessRule(try_files, advice))
         elif not refuse_if_target_restricted(server, try_files, fallback, scope, in_location):
             server.http.notes.add_for_line(try_files, advice)
-    if location_chain[1:] and (file_options := server.files_before_backend(location_chain[0])):
+    if location_chain[1:] and (file_options := nginx_files.files_before_backend(location_chain[0])):
         follow_fallback_and_index(server, location_chain[0], in_location, file_options)
         # Routes do not have this check, so it counts as an access rule that cannot be converted.
         server.http.lost_rules += filter(
@@ -119,9 +118,7 @@ def read_proxy_pass(
         targets = [(ALWAYS, pass_directive.value)]
     elif strict_targets != targets and depends_on_client(choice_condition):
         # A choice by client may serve as access control, so an approximation is not enough.
-        server.fail_closed(
-            in_location, LostAccessRule(pass_directive, APPROXIMATE_ADVICE, is_uncertain=True)
-        )
+        server.fail_closed(in_location, LostAccessRule(pass_directive, APPROXIMATE_ADVICE))
     elif strict_targets != targets:
         server.http.notes.add_for_line(pass_directive, APPROXIMATE_ADVICE)
 

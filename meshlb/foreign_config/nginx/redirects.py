@@ -67,15 +67,6 @@ def redirects_to_https(directive: Directive) -> bool:
     return any(_SAME_HOST_OVER_HTTPS.match(substituted(word, {})) for word in directive.words)
 
 
-def may_be_at_target(target: str, scheme: str) -> bool:
-    """Return whether a request at a listener for `scheme` may already be at a redirect's `target`.
-
-    The route's host is no help, because a default server gets the requests for any host.
-    """
-    pattern = rf"(?:{scheme}://[^/:]+[:\d]*)?(?:/[^?{{]*)?(?:\?.*|{{query}})?"
-    return re.fullmatch(pattern, target) is not None
-
-
 def responses_of(
     directive: Directive,
     constants: Mapping[str, str],

@@ -11,9 +11,7 @@ the alternatives of a condition that have nothing unknown; `possible_cases` wide
 requests for which it may hold.
 
 A `Scope` is a block and those around it, innermost first; its `handling_block` is the location, and
-None in the server's own script. A snippet is nginx configuration from a Kubernetes Ingress, and
-must not make the node look at files. For a rule that `is_uncertain`, an import refuses requests,
-but a running Ingress controller does not.
+None in the server's own script.
 """
 
 import os
@@ -24,7 +22,6 @@ from typing import Final
 from meshlb.foreign_config.draft import (
     HOW_TO_REFUSE_ADVICE,
     NOT_FOUND,
-    Options,
     refusal_option,
 )
 from meshlb.foreign_config.nginx import files as nginx_files
@@ -44,7 +41,6 @@ from meshlb.foreign_config.nginx.redirects import (
     differences_of,
     is_error_return,
     is_redirecting_rewrite,
-    may_be_at_target,
     redirects_to_https,
     responses_of,
 )
@@ -167,7 +163,6 @@ def _note_rewrites_out_of_order(server: ServerDraft, location: Directive) -> Non
         elif line.name in ("return", "rewrite"):
             for case in paths_matching(line.value) if line.name == "rewrite" else ALWAYS:
                 for *_, rewrite in earlier_rewrites.near(case):
-                    server.count_steps(1)
                     # After a `rewrite` without a flag, nginx carries out a `return` too.
                     if line.name == "rewrite" or rewrite.words[2:]:
                         server.http.notes.add_route_lost(rewrite, _ANSWERED_LATER_ADVICE)
@@ -182,7 +177,7 @@ def _test_to_use(server: ServerDraft, if_block: Directive, test: IfCondition) ->
     # `if (-f /srv/maintenance) { set ...; }` is a switch for maintenance. If its file does not
     # exist now, the switch is taken to be off.
     file_test = re.fullmatch(r"if \( ?-[ef] (/[^$ ]+?) ?\)", if_block.text)
-    is_switch = file_test and if_block.child_names == {"set"} and not server.http.is_snippet
+    is_switch = file_test and if_block.child_names == {"set"}
     if file_test and is_switch and not os.path.exists(file_test[1]):
         server.http.notes.add_for_line(if_block, _UNTESTABLE_ADVICE)
         return IfCondition(NEVER, NEVER)
@@ -264,9 +259,7 @@ def _read_line(
             any_of(unknown_condition(name) for name in variable_names if "_" in name),
             definitely=True,
         ):
-            server.fail_closed(
-                where, LostAccessRule(line, PATH_UNCHANGED_ADVICE, is_uncertain=True)
-            )
+            server.fail_closed(where, LostAccessRule(line, PATH_UNCHANGED_ADVICE))
         # nginx now looks for a location, except after `rewrite ... break` inside a location.
         if line.words[2:] != ("break",) or scope.handling_block is None:
             refuse_if_target_restricted(
@@ -287,8 +280,7 @@ def _read_line(
     if line.name not in SCRIPT_DIRECTIVES and (lost_rule := as_lost_rule(line)):
         server.fail_closed(where, lost_rule)
     elif is_access_rule:
-        is_uncertain = not depends_on_client(test.strict, definitely=True)
-        server.fail_closed(where, LostAccessRule(block, HOW_TO_REFUSE_ADVICE, is_uncertain))
+        server.fail_closed(where, LostAccessRule(block, HOW_TO_REFUSE_ADVICE))
     elif not (line.name in ADD_HEADER_DIRECTIVES and _returns_success(block)):
         # Headers next to a `return 2xx` need no note, because its fixed response has them.
         _note_lost_if(server, block, line)
@@ -315,7 +307,7 @@ def _is_access_rule(server: ServerDraft, line: Directive, scope: Scope, test: If
             .partition(" ")[2]
             .replace("$document_root", scope.use_value("root"))
         )
-        if not (_responds(line) and may_refuse(line)) or server.http.is_snippet:
+        if not (_responds(line) and may_refuse(line)):
             return False
         if "!" in condition_text:
             return line.value != "404" or bool(scope.peek("proxy_pass"))
@@ -341,7 +333,7 @@ def _read_response(
     # This is the scope without the `if`, if the directive is in one.
     outer_scope = replace(scope, blocks=scope.blocks[1:] if block.name == "if" else scope.blocks)
     media_type = nginx_files.media_type_of(outer_scope)
-    constants = {"server_name": "$host", **server.variables.constants()}
+    constants = server.variables.constants()
     # Inside an `if`, `$1` is not converted: the `if`'s regex would replace the location's groups.
     responses = responses_of(line, constants, kind=media_type, path_regex=location_regex(block))
     paths = _paths_matching_rewrite(server, line) if line.name == "rewrite" else ALWAYS
@@ -350,17 +342,15 @@ def _read_response(
 
     # If the response cannot be converted, fail closed, or at least keep later routes from
     # getting the requests of a `return`.
-    is_certain_rule = is_error_return(line) or depends_on_client(test.strict, definitely=True)
-    may_restrict = is_certain_rule or depends_on_client(test.strict)
     if not responses and line.name == "rewrite" and (is_access_rule or redirects_to_https(line)):
-        is_uncertain = not (is_certain_rule or redirects_to_https(line))
-        lost_rule = LostAccessRule(line, _UNSUPPORTED_RESPONSE_ADVICE, is_uncertain)
+        lost_rule = LostAccessRule(line, _UNSUPPORTED_RESPONSE_ADVICE)
         server.fail_closed(possible_cases(all_of([test.approximate, paths])), lost_rule)
     elif not responses:
         server.http.notes.add_route_lost(line, _UNSUPPORTED_RESPONSE_ADVICE)
         responses = [(ALWAYS, refusal_option(NOT_FOUND))] if line.name == "return" else []
 
     first_index = len(server.routes)
+    tests_client = depends_on_client(test.strict) or depends_on_client(test.strict, definitely=True)
     is_success = line.name == "return" and line.value[:1] == "2"
     # nginx skips the script for the methods that `limit_except` restricts. A directive that keeps
     # clients out is applied to all methods nevertheless.
@@ -368,14 +358,17 @@ def _read_response(
     limits = () if keeps_clients_out else outer_scope.blocks[0].find_all("limit_except")
     methods = all_of(map(exempt_methods, limits))
     for response_where, options in responses:
-        if "answer" in options or ("redirect" in options and not server.http.is_snippet):
+        if "refuse" not in options:
             set_response_headers(server, options, scope)
         for advice in differences_of(line, options, server.listener.bind.port) if where else ():
             server.http.notes.add_for_line(line, advice)
-        if "redirect" in options and may_restrict and not server.http.is_snippet:
-            options["redirect_always"] = True  # Otherwise its target would be served.
+        # Without this option, a request that is already at the target goes on to the next route.
+        if options.get("redirect", "").startswith(("/", f"{constants['scheme']}://")) or (
+            "redirect" in options and tests_client
+        ):
+            options["redirect_always"] = True
         for case in all_of([where, response_where, methods]):
-            server.add_route((case,), options | _redirect_always_option(server, options), scope)
+            server.add_route((case,), options, scope)
 
     if set(test.strict) != set(where):  # The routes may not match the same requests as nginx did.
         is_approximated = where == test.approximate
@@ -390,7 +383,7 @@ def _read_response(
         ]
         if is_access_rule and uncovered:
             advice = APPROXIMATE_ADVICE if is_approximated else HOW_TO_REFUSE_ADVICE
-            lost_rule = LostAccessRule(block, advice, is_approximated or not is_certain_rule)
+            lost_rule = LostAccessRule(block, advice)
             server.fail_closed(possible_cases(all_of([tuple(uncovered), paths])), lost_rule)
             if is_success:
                 # The approximate routes may give a 2xx to clients whom a later rule refused, so
@@ -401,18 +394,6 @@ def _read_response(
         else:
             _note_lost_if(server, block, line)
     return bool(responses) and responses[0][0] == ALWAYS == methods
-
-
-def _redirect_always_option(server: ServerDraft, options: Options) -> Options:
-    """Return `redirect_always` if requests may already be at the redirect's target.
-
-    Without that option, such a request would skip the redirect, and go on to the next route.
-    """
-    if "redirect" not in options or server.http.is_snippet:
-        return {}
-    if may_be_at_target(options["redirect"], server.constant_variables["scheme"]):
-        return {"redirect_always": True}
-    return {}
 
 
 def _responds(directive: Directive) -> bool:

@@ -1,8 +1,7 @@
 """Converts the headers, limits, buffering and timeouts of an nginx location into route options.
 
 A `Scope` is a block and those around it, innermost first. Its `peek` returns the directives in
-force; its `use_…` methods also mark them as converted, so that they get no note for the user. A
-snippet is a piece of nginx configuration in an annotation of a Kubernetes Ingress.
+force; its `use_…` methods also mark them as converted, so that they get no note for the user.
 """
 
 import re
@@ -51,7 +50,7 @@ def listener_overrides(server: ServerDraft, scope: Scope) -> Options:
     """Return the route options for tracing and compression that differ from the listener's."""
     options = trace_option(scope, server.listener)
     compresses = "on" in (scope.use_value("gzip"), scope.use_value("brotli"))
-    if compresses != ("compress" in server.listener.options) and not server.http.is_snippet:
+    if compresses != ("compress" in server.listener.options):
         options["compress"] = compresses
     return options
 
@@ -61,7 +60,7 @@ def set_response_headers(server: ServerDraft, options: Options, scope: Scope) ->
     nginx_files.set_cache_control(options, scope)
     for name in ADD_HEADER_DIRECTIVES:
         for directive in _header_directives(scope, name):
-            if advice := _apply_header_directive(server, options, directive, {}):
+            if advice := _apply_header_directive(options, directive, {}):
                 server.http.notes.add_for_line(directive, advice)
             elif scope.peek("set_real_ip_from") and "$realip_remote_addr" in directive.text:
                 server.http.notes.add_for_line(directive, _REALIP_ADDRESS_ADVICE)
@@ -91,7 +90,7 @@ def proxy_options(
     options = {"pool": pool.name, **listener_overrides(server, scope)}
     if location_chain[1:]:
         # The first location may try static files before it passes a request on.
-        options |= server.files_before_backend(location_chain[0])
+        options |= nginx_files.files_before_backend(location_chain[0])
     sends_upstream_host = _set_upstream_host(server, scope, options, upstream, module)
     _read_timeouts(server, scope, pool, module)
     set_limits(server, options, *location_chain)
@@ -122,14 +121,9 @@ def _note_defaults(server: ServerDraft, scope: Scope, pool: PoolDraft) -> None:
 
 
 def _set_buffering(server: ServerDraft, scope: Scope, options: Options) -> None:
-    """Buffer requests and responses unless a directive turns that off, as nginx does.
-
-    An Ingress snippet gets only the options that it sets itself.
-    """
+    """Buffer requests and responses unless a directive turns that off, as nginx does."""
     for name, option in _BUFFERING_OPTIONS.items():
-        directive = scope.use_last(name)
-        if directive is not None or not server.http.is_snippet:
-            options[option] = directive is None or directive.value != "off"
+        options[option] = scope.use_value(name) != "off"
     if scope.use_value("proxy_max_temp_file_size") == "0":
         options["buffer_responses"] = False
     if options.get("buffer_requests") and scope.use_value("client_max_body_size") == "0":
@@ -140,7 +134,7 @@ def set_limits(server: ServerDraft, options: Options, *location_chain: Scope) ->
     """Convert `client_max_body_size` and `limit_req` of the locations in `location_chain`."""
     texts = [location.use_value("client_max_body_size") for location in location_chain]
     # A route with only `files` accepts no bodies anyway.
-    default_bytes = _DEFAULT_BODY_BYTES if "pool" in options and not server.http.is_snippet else 0
+    default_bytes = _DEFAULT_BODY_BYTES if "pool" in options else 0
     sizes = [
         parse_size(text) or default_bytes for text in texts if not re.fullmatch("0+[kKmMgG]?", text)
     ]
@@ -214,7 +208,7 @@ def _edit_headers(
                 "auth" in access_options and passes_login_cookie(scope, directive)
             ):
                 continue  # The route's `auth` already passes this header on.
-            advice = _apply_header_directive(server, options, directive, known_variables)
+            advice = _apply_header_directive(options, directive, known_variables)
             if advice == header_fields.FORGEABLE_HEADERS_ADVICE:
                 server.http.add_lost_rule(directive, advice)
             # The advice to trust the proxy in front is needless if the listener already does.
@@ -224,11 +218,9 @@ def _edit_headers(
                 server.http.notes.add_for_line(directive, _REALIP_ADDRESS_ADVICE)
 
 
-def _apply_header_directive(
-    server: ServerDraft, options: Options, line: Directive, variables: Mapping[str, str]
-) -> str:
+def _apply_header_directive(options: Options, line: Directive, variables: Mapping[str, str]) -> str:
     """Add the edit of a header to `options`; return the advice for a note if that fails."""
-    if line.name != "add_header" or line.words[2:] == ("always",) or server.http.is_snippet:
+    if line.name != "add_header" or line.words[2:] == ("always",):
         return header_fields.apply_nginx_directive(options, line, variables)
 
     # Without `always`, nginx leaves the header out of error responses.

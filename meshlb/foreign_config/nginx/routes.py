@@ -11,8 +11,7 @@ What cannot be converted becomes a note for the user. If it may have been an acc
 also fails closed, by refusing the requests that the rule covered. Such a rule is called lost.
 
 A `Scope` is a block and those around it, innermost first. Its `peek` returns the directives in
-force; its `use_…` methods also mark them as converted, so that they get no note. A snippet is a
-piece of nginx configuration in an annotation of a Kubernetes Ingress.
+force; its `use_…` methods also mark them as converted, so that they get no note.
 """
 
 from collections.abc import Sequence
@@ -58,7 +57,6 @@ _STATIC_FILES_ADVICE: Final = (
     "set `files` of a route if the files are on this machine; if not, have a web server send "
     "them, and add it as a backend with a route"
 )
-_CONTROLLER_FILES_ADVICE: Final = "its files belong to the old controller: let a pod serve them"
 _STATUS_PAGES: Final = ("api", "status", "stub_status", "upstream_conf")
 _UNSUPPORTED_REGEX_ADVICE: Final = (
     "`path_regex` has the syntax of RE2, without lookahead and backreferences, so other locations "
@@ -132,7 +130,7 @@ def _refuse_dot_segments(server: ServerDraft) -> None:
 
     nginx has both the raw and the normalised path, but a route tests only one reading of it.
     """
-    scopes = () if server.http.is_snippet else (server.scope, *all_locations_in(server.scope))
+    scopes = (server.scope, *all_locations_in(server.scope))
     script = [parent for scope in scopes for parent in scope.blocks[0].find_all("if", "set")]
     decides_access = any(
         action.name == "break"
@@ -157,10 +155,7 @@ def _read_location(server: ServerDraft, rule: LocationRule) -> None:
         if scope.peek("internal") or has_stricter_rules(
             server, [scope], possible_cases(in_location), after=rule
         ):
-            is_certain = scope.peek("internal") or access_rules_of(scope, definitely=True)
-            lost_rule = LostAccessRule(
-                scope.blocks[0], HOW_TO_REFUSE_PATTERN_ADVICE, is_uncertain=not is_certain
-            )
+            lost_rule = LostAccessRule(scope.blocks[0], HOW_TO_REFUSE_PATTERN_ADVICE)
             server.fail_closed(possible_cases(in_location), lost_rule)
         else:
             server.http.notes.add_route_lost(scope.blocks[0], _UNSUPPORTED_REGEX_ADVICE)
@@ -195,15 +190,10 @@ def _read_location(server: ServerDraft, rule: LocationRule) -> None:
     server.drop_needless_refusals(first_index)
 
 
-def _advice_on_files(server: ServerDraft) -> str:
-    return _CONTROLLER_FILES_ADVICE if server.http.is_snippet else _STATIC_FILES_ADVICE
-
-
 def _serve_files(server: ServerDraft, scope: Scope, in_location: Condition) -> bool:
     """Add the routes to the static files of a location; return False if it serves none."""
-    # A snippet may not name files. And a location with an unconvertible regex may have protected
-    # some of the files.
-    if server.http.is_snippet or server.has_unknown_paths:
+    # A location with an unconvertible regex may have protected some of the files.
+    if server.has_unknown_paths:
         return False
     options = nginx_files.static_file_options(scope, server.locations, server.scope)
     if options is None:
@@ -261,8 +251,8 @@ def _read_handler(server: ServerDraft, in_location: Condition, location_chain: l
             server.variables.assign("uri", path, UNCONDITIONAL)
 
         answers_all = _read_fallback_script(server, location_chain, scope, in_location)
-        if answers_all or not server.files_before_backend(location_chain[0]):
-            advice = f"{_advice_on_files(server)}. For now, all requests go to {target}"
+        if answers_all or not nginx_files.files_before_backend(location_chain[0]):
+            advice = f"{_STATIC_FILES_ADVICE}. For now, all requests go to {target}"
             server.http.notes.add_route_lost(fallback_directive, advice)
         elif access_rules_of(scope) - access_rules_of(location_chain[0]):
             server.http.notes.add_for_line(
@@ -313,18 +303,10 @@ def _note_unserved(server: ServerDraft, scope: Scope) -> None:
     elif location is server.scope.blocks[0]:
         if location.find_last("root") and not server.routes:
             server.http.notes.add(
-                location.place, "a server with files", ROUTE_LOST + _advice_on_files(server)
+                location.place, "a server with files", ROUTE_LOST + _STATIC_FILES_ADVICE
             )
-    elif server.http.is_snippet and not any(map(scope.peek, ("root", "alias", "try_files"))):
-        # ingress-nginx has no files of its own, so it responds with 404 too, unless a rewrite
-        # passes the request on to another location.
-        for rewrite in location.find_all("rewrite"):
-            is_path = "".join(rewrite.words[1:2]).startswith(("/", "$1"))
-            if is_path and rewrite.words[2:] in ((), ("last",)):
-                advice = "clients get 404: use `rewrite-target` in an Ingress for this path"
-                server.http.notes.add_route_lost(rewrite, advice)
     elif "".join(location.words[-1:]) not in error_page_paths:
-        server.http.notes.add_route_lost(location, _advice_on_files(server))
+        server.http.notes.add_route_lost(location, _STATIC_FILES_ADVICE)
 
 
 def _note_internal_locations(server: ServerDraft) -> None:

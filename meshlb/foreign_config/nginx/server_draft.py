@@ -2,13 +2,7 @@
 
 An access rule is lost if it may have refused clients, and has no exact counterpart in meshlb, such
 as `access_by_lua` in `location /admin`. The import then fails closed: a route refuses all requests
-for `/admin` until the operator has replaced the rule. A lost rule is marked as uncertain if the
-directive is merely unknown, or if its conversion differs only for unusual requests. A running
-Ingress controller refuses nobody for an uncertain rule.
-
-The same code converts snippets, the pieces of nginx configuration in the annotations of a
-Kubernetes Ingress. A node reads those while it serves, so they get tighter limits, and no access to
-files.
+for `/admin` until the operator has replaced the rule.
 
 In the modules that fill a `ServerDraft`, `in_location` is the condition for the requests that reach
 the location being converted. `location_chain` has that location, followed by those to which it
@@ -29,8 +23,6 @@ from meshlb.foreign_config.nginx.access import (
     forgeable_address_criteria,
 )
 from meshlb.foreign_config.nginx.conditions import (
-    SNIPPET_WORK_MAX,
-    WORK_MAX,
     IfCondition,
     Variables,
     certain_cases,
@@ -55,7 +47,6 @@ from meshlb.foreign_config.routing.criteria import (
     ALWAYS,
     NEVER,
     Condition,
-    TooManyCasesError,
     all_of,
     intersect_cases,
     one_of,
@@ -63,11 +54,6 @@ from meshlb.foreign_config.routing.criteria import (
 from meshlb.foreign_config.routing.ordered_rules import CaseIndex
 from meshlb.foreign_config.source import SourceLine
 from meshlb.records import dataclass
-
-SNIPPET_STEPS_MAX: Final = 30_000
-"""The most steps, such as comparing a directive with a location, that are spent on one Ingress
-snippet. A snippet that needs more is too large.
-"""
 
 _FORGEABLE_ADDRESS_ADVICE: Final = (
     "meshlb skips all `trusted_proxies` in X-Forwarded-For, so requests in which a client could "
@@ -125,8 +111,6 @@ class ServerDraft:
     """The `rewrite`s and the access rules of each block, by its id."""
     final_paths: list[tuple[str, IfCondition]] = field(default_factory=list)
     """The new paths of the `rewrite`s that end the server's script, each with its requests."""
-    steps: int = 0
-    """The work done so far; see `SNIPPET_STEPS_MAX`."""
     has_unknown_paths: bool = field(init=False)
     """Whether a location has a regular expression that routes cannot express."""
     variables: Variables = field(init=False)
@@ -153,13 +137,10 @@ class ServerDraft:
 
         # In these variables nginx has another client address than routes would test.
         differing = differing_address_variables(self.scope, self.listener.options)
-        work_budget = SNIPPET_WORK_MAX if self.http.is_snippet else WORK_MAX
         # Modules and regex groups may set these variables, so access rules cannot rely on their
         # values.
         overwritten = self.http.module_variables.union(module_variables_in(self.scope.blocks[0]))
-        self.variables = Variables(
-            self.http.maps, self.constant_variables, differing, work_budget, overwritten
-        )
+        self.variables = Variables(self.http.maps, self.constant_variables, differing, overwritten)
 
     @property
     def constant_variables(self) -> Mapping[str, str]:
@@ -168,8 +149,7 @@ class ServerDraft:
             self.listener.bind.port, has_tls="tls" in self.listener.options
         )
         name = next((directive.value for directive in self.scope.peek("server_name")), "")
-        if not self.http.is_snippet:
-            constants["server_name"] = name.lower().removeprefix(".")
+        constants["server_name"] = name.lower().removeprefix(".")
         return constants
 
     def access_rules(self, scope: Scope) -> set[tuple[str, ...]]:
@@ -193,29 +173,16 @@ class ServerDraft:
             if intersect_cases(case, paths)
         ]
 
-    def count_steps(self, steps: int) -> None:
-        """Count work, and raise `TooManyCasesError` if a snippet needs too much."""
-        self.steps += steps
-        if self.http.is_snippet and self.steps > SNIPPET_STEPS_MAX:
-            raise TooManyCasesError
-
     def note_unused(self, scope: Scope) -> None:
         """Note each unconverted directive of `scope`, or record it as a lost access rule."""
-        self.count_steps(
-            sum(1 for it in scope.in_force() if not scope.usage.is_read(it, scope.handling_block))
-        )
         # These two kinds of `error_page` are converted elsewhere, but not marked there.
         for error_page in scope.peek("error_page"):
-            sends_file = not self.http.is_snippet and nginx_files.error_page_file(
-                error_page, self.locations, self.scope
-            )
+            sends_file = nginx_files.error_page_file(error_page, self.locations, self.scope)
             if sends_file or leads_to_sign_in(scope, error_page):
                 scope.usage.take_all(error_page)
 
         features = self.features | (self.listener.options.keys() & {"tls", "tracing"})
-        if self.http.is_snippet:  # The Ingress's host may use TLS and client certificates.
-            features |= {"client_ca", "tls"}
-        elif (
+        if (
             "tls" in features
             and self.features
             and scope.use_value("ssl_verify_client") in ("on", "optional")
@@ -269,22 +236,12 @@ class ServerDraft:
             if forgeable:
                 # The note points to `set_real_ip_from`, or without one to the block.
                 for directive in (scope.peek("set_real_ip_from") or self.scope.blocks)[:1]:
-                    lost_rule = LostAccessRule(
-                        directive, _FORGEABLE_ADDRESS_ADVICE, is_uncertain=True
-                    )
+                    lost_rule = LostAccessRule(directive, _FORGEABLE_ADDRESS_ADVICE)
                     self.fail_closed(all_of([in_location, forgeable]), lost_rule)
 
     def error_pages_for(self, scope: Scope) -> Options:
-        """Return the error pages of `scope`, by status; an Ingress snippet may name no files."""
-        return (
-            {}
-            if self.http.is_snippet
-            else nginx_files.error_pages_for(scope, self.locations, self.scope)
-        )
-
-    def files_before_backend(self, scope: Scope) -> Options:
-        """Return the options for files that are tried before a backend; none for a snippet."""
-        return {} if self.http.is_snippet else nginx_files.files_before_backend(scope)
+        """Return the error pages of `scope`, by status."""
+        return nginx_files.error_pages_for(scope, self.locations, self.scope)
 
     def restrict_access(self, in_location: Condition, *scopes: Scope) -> AccessBranches:
         """Convert the access rules of `scopes`; add routes for the refusals that come first.

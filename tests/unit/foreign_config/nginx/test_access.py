@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from meshlb.foreign_config.nginx.access import access_rules_of, denied_clients, status_for_everybody
+from meshlb.foreign_config.nginx.access import denied_clients, status_for_everybody
 from meshlb.foreign_config.nginx.parser import Directive
 from meshlb.foreign_config.nginx.syntax import Files, Scope
 from meshlb.foreign_config.notes import Notes
@@ -323,13 +323,6 @@ def test_other_addresses_and_another_status_of_limits_are_reported() -> None:
         location / { limit_req zone=z; proxy_pass http://app; } }""")
     assert {"limit_req_status 503", "real_ip_recursive off"} <= found.defaults.keys()
     assert "$realip_remote_addr" in next(found.notes.lines())
-
-
-@pytest.mark.parametrize(("line", "is_sure"), [("frobnicate on;", False), ("auth_jwt a;", True)])
-def test_an_unknown_directive_is_no_sure_restriction(line: str, is_sure: bool) -> None:
-    scope = Scope(Files(Notes()).read(f"location / {{ {line} }}", SourceLine("file", 1)))
-    assert access_rules_of(scope)
-    assert bool(access_rules_of(scope, definitely=True)) == is_sure
 
 
 def test_the_headers_of_an_answer_in_an_if_need_no_note() -> None:
