@@ -53,12 +53,13 @@ from meshlb.kubernetes.translation.objects import (
     HAS_OTHER_TLS,
     SERVICE_UPSTREAM,
     Finding,
+    HashKey,
     HostIngress,
     Options,
     RejectedError,
     external_backends,
 )
-from meshlb.kubernetes.translation.pools import DEFAULT_STREAM_TIMEOUT_S
+from meshlb.kubernetes.translation.pools import DEFAULT_STREAM_TIMEOUT_S, one_variable_key
 from meshlb.kubernetes.translation.routes import TO_HTTPS
 from meshlb.model import PoolName, StickyBy, UnixAddress
 from meshlb.net.dns.host_names import is_loopback
@@ -261,6 +262,10 @@ class _NodeSurroundings:
         self._file_pools = translator.config_file_pools
         self.pools: list[tuple[Name, PoolName, PoolSettings]] = []
         self.cookies: dict[tuple[Name, str], dict[PoolName, str]] = {}
+
+    def read_hash_key(self, text: str) -> HashKey | None:
+        """Convert the value of `upstream-hash-by`, which may be only one variable."""
+        return one_variable_key(text)
 
     def users_file(self, ingress: HostIngress, secret: str, *, is_map: bool) -> Path:
         return self._files.htpasswd_file(*_secret_in_own_namespace(ingress, secret), is_map=is_map)

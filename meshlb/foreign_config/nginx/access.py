@@ -18,7 +18,6 @@ from typing import Final
 from meshlb.core.networks import ALL_NETWORKS
 from meshlb.foreign_config.draft import ListenerDraft, Options, is_valid_option
 from meshlb.foreign_config.nginx.conditions import (
-    CLIENT_ADDRESS_VARIABLES,
     clients_in_networks,
     depends_on_client,
     suggests_access_control,
@@ -27,6 +26,7 @@ from meshlb.foreign_config.nginx.conditions import (
 from meshlb.foreign_config.nginx.directives import as_lost_rule
 from meshlb.foreign_config.nginx.parser import Directive
 from meshlb.foreign_config.nginx.redirects import is_error_return
+from meshlb.foreign_config.nginx.request_parts import CLIENT_ADDRESS_VARIABLES
 from meshlb.foreign_config.nginx.syntax import Scope
 from meshlb.foreign_config.notes import Notes
 from meshlb.foreign_config.routing.criteria import (

@@ -28,6 +28,7 @@ from urllib.parse import quote
 
 from meshlb.core.expressions import ExpressionError
 from meshlb.foreign_config.nginx.parser import Directive
+from meshlb.foreign_config.nginx.request_parts import CLIENT_ADDRESS_VARIABLES
 from meshlb.foreign_config.nginx.templates import (
     Variable,
     literal_prefix,
@@ -102,8 +103,6 @@ _OPTION_OF_VARIABLE: Final = {"http": "header", "cookie": "cookie", "arg": "quer
 
 _HOST_VARIABLES: Final = ("host", "http_host", "server_name", "ssl_server_name")
 _PATH_VARIABLES: Final = ("request_uri", "uri")
-CLIENT_ADDRESS_VARIABLES: Final = ("binary_remote_addr", "realip_remote_addr", "remote_addr")
-"""The variables that have the client's address. The first is binary, the others are text."""
 
 _describes_request = re.compile(
     r"args|is_args|query_string|(?:document_|request_)?uri|request(?:_filename|_method)?|\d|-\w"

@@ -14,8 +14,8 @@ from dataclasses import replace
 from functools import cached_property
 from typing import Final
 
-from meshlb.foreign_config.nginx.conditions import CLIENT_ADDRESS_VARIABLES
 from meshlb.foreign_config.nginx.parser import Directive
+from meshlb.foreign_config.nginx.request_parts import request_parts
 from meshlb.foreign_config.nginx.templates import (
     literal_prefix,
     pieces_of,
@@ -52,14 +52,7 @@ _NAMED_GROUP: Final = re.compile(r"\(\?P?<(\w+)>")
 _IF_CONDITION: Final = re.compile(r"\( ?(\$\w+) ?(?:(!?=|!?~\*?) (.*?) ?)?\)")
 """Matches the condition of an `if`; the groups are the variable, the operator and the value."""
 
-_SOURCE_BY_PREFIX: Final = {"cookie": "app-cookie", "http": "header", "arg": "query"}
-"""The `by` of a sticky rule for each prefix of a variable, such as `cookie` in `$cookie_id`."""
 _BUILT_IN_KEYS: Final[Mapping[str, Keys]] = {
-    **{name: [ForeignKey("source-ip")] for name in CLIENT_ADDRESS_VARIABLES},
-    **{
-        f"ssl_client_{name}": [ForeignKey("certificate")]
-        for name in ("fingerprint", "escaped_cert", "raw_cert")
-    },
     "uri": [PATH],
     "request_uri": [TARGET],
     "args": [QUERY],
@@ -67,26 +60,12 @@ _BUILT_IN_KEYS: Final[Mapping[str, Keys]] = {
     # These are left out of keys: doing so separates no clients that nginx kept together.
     **dict.fromkeys(("proxy_host", "request_id", "scheme", "server_port"), ()),
 }
-_UPPER_CASE_COOKIES: Final = ("jsessionid", "phpsessid")
-"""Cookies whose names are always in upper case."""
-_LOWER_CASE_COOKIES: Final = ("csrftoken", "laravel_session", "route", "sessionid", "srv_id")
-"""Cookies of applications and proxies whose names are always in lower case."""
 
 
 def _built_in_keys(variable: str) -> Keys:
-    """Return the keys for a built-in variable of nginx.
-
-    nginx ignores the case of a cookie's name, and people write variables in lower case:
-    `$cookie_jsessionid` is for `JSESSIONID`. So a lower-case name that is not well known gets a key
-    for each case.
-    """
-    prefix, _, name = variable.partition("_")
-    if prefix not in _SOURCE_BY_PREFIX or not name:
-        return _BUILT_IN_KEYS.get(variable, [UNKNOWN])
-    names = [name.replace("_", "-") if prefix == "http" else name]
-    if prefix == "cookie" and name == name.lower() and name not in _LOWER_CASE_COOKIES:
-        names = [name.upper()] if name in _UPPER_CASE_COOKIES else [name, name.upper()]
-    return [ForeignKey(_SOURCE_BY_PREFIX[prefix], spelling) for spelling in names]
+    """Return the keys for a built-in variable of nginx."""
+    keys = [ForeignKey(by, name) for by, name in request_parts(variable)]
+    return keys or _BUILT_IN_KEYS.get(variable, [UNKNOWN])
 
 
 class RequestVariables:

@@ -34,6 +34,7 @@ from meshlb.foreign_config.nginx.access import (
 )
 from meshlb.foreign_config.nginx.conditions import IfCondition, Variables
 from meshlb.foreign_config.nginx.directives import as_lost_rule, report_left_over
+from meshlb.foreign_config.nginx.login_urls import auth_path_of, sign_in_of, with_placeholders
 from meshlb.foreign_config.nginx.parser import Directive
 from meshlb.foreign_config.nginx.pools import HttpBlock
 from meshlb.foreign_config.nginx.syntax import Scope
@@ -98,23 +99,6 @@ _SIGN_IN_ADVICE: Final = (
 
 _SERVICE_URL: Final = re.compile(r"(https?)://([^/$]+)(/[^$]*)?")
 """Matches the URL of a `proxy_pass`; the groups are the scheme, the host and the path, if any."""
-_SCHEME: Final = r"\$(?:pass_access_)?scheme\b"
-_HOST: Final = r"\$(?:(?:best_http_|http_)?host|server_name)\b"
-_REQUEST_URI: Final = r"\$(?:request_uri|uri\$is_args\$args)\b"
-_OWN_ORIGIN: Final = re.compile(r"^\{scheme\}://\{host\}(?=/)")
-
-_PLACEHOLDERS: Final = {
-    rf"(?<==){_SCHEME}://{_HOST}(?:{_REQUEST_URI}|\$escaped_request_uri\b)": "{url}",
-    rf"(?<==){_REQUEST_URI}|\$escaped_request_uri\b": "{path}",
-    _REQUEST_URI: "{target}",
-    _SCHEME: "{scheme}",
-    _HOST: "{host}",
-    r"\$request_method\b": "{method}",
-}
-"""Maps nginx variables in a login URL to placeholders, in the order of replacement.
-
-After `=`, the URL-encoded placeholders are used, so that the client's query stays in that value.
-"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -510,27 +494,3 @@ def _read_sign_in(
         auth["sign_in"] = sign_in
     else:
         notes.add_for_line(page, _SIGN_IN_ADVICE)
-
-
-def auth_path_of(path: str) -> str:
-    """Return `auth.path` for a service at `path`. nginx takes a page at `/` for approval too."""
-    return "/?" if path == "/" else path
-
-
-def with_placeholders(url: str) -> str:
-    """Replace nginx's variables in a login URL with meshlb's placeholders, where these exist."""
-    url = substituted(url, {})
-    for variable, placeholder in _PLACEHOLDERS.items():
-        url = re.sub(variable, placeholder, url)
-    return url
-
-
-def sign_in_of(url: str) -> str:
-    """Convert a URL with nginx variables to `sign_in`; empty if that is impossible."""
-    url = with_placeholders(url)
-    has_no_path = "://" in url.partition("?")[0] and url.partition("?")[0].count("/") == 2
-    if has_no_path:
-        url = url.replace("?", "/?", 1) if "?" in url else f"{url}/"
-    url = _OWN_ORIGIN.sub("", url)  # A URL on the same site becomes a path.
-    is_valid = is_valid_option("listener.*.routes.*.auth.sign_in", url)
-    return url if is_valid and not variables_in(url) else ""

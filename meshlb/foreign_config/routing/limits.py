@@ -9,8 +9,8 @@ from collections.abc import Mapping
 from typing import Any, Final
 
 from meshlb.foreign_config.draft import Options, PoolDraft, parse_number
-from meshlb.foreign_config.nginx.conditions import CLIENT_ADDRESS_VARIABLES
 from meshlb.foreign_config.nginx.parser import Directive
+from meshlb.foreign_config.nginx.request_parts import CLIENT_ADDRESS_VARIABLES
 from meshlb.foreign_config.notes import Notes
 from meshlb.foreign_config.source import SourceLine
 

@@ -20,13 +20,14 @@ from meshlb.kubernetes.translation.locations import EXACT, PREFIX, IngressPath
 from meshlb.kubernetes.translation.logins import LoginService
 from meshlb.kubernetes.translation.objects import (
     Finding,
+    HashKeyReader,
     HostIngress,
     Options,
     RejectedError,
     TranslationContext,
 )
 from meshlb.kubernetes.translation.policy import Policy
-from meshlb.kubernetes.translation.pools import pool_options_of
+from meshlb.kubernetes.translation.pools import one_variable_key, pool_options_of
 from meshlb.kubernetes.translation.snippets import scope
 from meshlb.kubernetes.translation.snippets.blocks import Snippet
 from meshlb.kubernetes.translation.snippets.directives import LOCATION_SNIPPET, SERVER_SNIPPET
@@ -101,13 +102,9 @@ class IngressState:
         ingress: HostIngress,
         annotations: Annotations,
         rejected: Finding | None,
-        *,
-        is_import: bool = False,
+        read_hash_key: HashKeyReader = one_variable_key,
     ) -> None:
-        """Wrap `ingress`; `rejected` is the reason if it is already known to be faulty.
-
-        `is_import` is true for `meshlb import`, and false for a running node.
-        """
+        """Wrap `ingress`; `rejected` is the reason if it is already known to be faulty."""
         self.manifest = ingress
         self.name = ingress.name
         self.annotations = annotations
@@ -119,7 +116,7 @@ class IngressState:
         self.inherited_affinity: dict[tuple[str, str] | None, Options] = {}
         self.tls_ports: set[tuple[str, str] | None] = set()
         self.has_unrouted_paths = False
-        self._is_import = is_import
+        self._read_hash_key = read_hash_key
         self._uses_regex = annotations.flag("use-regex")
 
     def rewrites_path(self, path_text: str) -> bool:
@@ -133,7 +130,7 @@ class IngressState:
     @cached_property
     def pool_options(self) -> Options:
         """The options for the pools of this Ingress; reading them may raise `RejectedError`."""
-        return pool_options_of(self.annotations, is_import=self._is_import)
+        return pool_options_of(self.annotations, self._read_hash_key)
 
     def pool_options_at(self, path: IngressPath) -> Options:
         """Return the options for the pool at one of its paths, with any inherited affinity."""

@@ -122,7 +122,7 @@ def _add_ingress(host: HostState, manifest: HostIngress, rejection: Finding | No
             host.canaries.append(IngressState(manifest, annotations, None))
         return
 
-    ingress = IngressState(manifest, annotations, rejection, is_import=host.context.is_import)
+    ingress = IngressState(manifest, annotations, rejection, host.context.read_hash_key)
     host.ingresses.append(ingress)
     try:
         _read_annotations(host, ingress)

@@ -6,11 +6,13 @@ an external login service that is asked about each request (`auth-url`), like ng
 """
 
 import re
+from contextlib import suppress
+from pathlib import Path
 from typing import Final
 
 from meshlb.config.schema import RouteSettings
-from meshlb.foreign_config.addresses import backend_address
-from meshlb.foreign_config.nginx.logins import auth_path_of, sign_in_of, with_placeholders
+from meshlb.config.values.kinds import HOST_PORT_OR_UNIX
+from meshlb.foreign_config.nginx.login_urls import auth_path_of, sign_in_of, with_placeholders
 from meshlb.kubernetes.translation.annotations import Annotations
 from meshlb.kubernetes.translation.config_map import ControllerConfig
 from meshlb.kubernetes.translation.objects import (
@@ -21,7 +23,9 @@ from meshlb.kubernetes.translation.objects import (
     TranslationContext,
     schema_error,
 )
+from meshlb.model import Address
 from meshlb.records import dataclass
+from meshlb.text.host_port import split_port
 
 URL_CHARACTERS_MAX: Final = 2_048
 """The longest `auth-url` or `auth-signin`, which is the longest that a route accepts."""
@@ -50,8 +54,13 @@ class LoginService:
 
     def auth_with_own_pool(self, ingress: HostIngress, context: TranslationContext) -> Options:
         """Add a pool for the service's own address, and return the complete `auth` of a route."""
-        address = backend_address(self.authority, 443 if self.has_tls else 80)
-        if address is None or schema_error(RouteSettings, "auth.host", self.authority):
+        address = None
+        if not schema_error(RouteSettings, "auth.host", self.authority):
+            host, port = split_port(self.authority)
+            with suppress(ValueError):
+                text = str(Address(host, int(port or (443 if self.has_tls else 80))))
+                address = HOST_PORT_OR_UNIX.read(text, Path())
+        if type(address) is not Address:
             raise RejectedError(
                 "auth-url", "expected a host, with or without a port", self.authority
             )

@@ -8,7 +8,7 @@ because a running node and `meshlb import` do that differently.
 
 import functools
 import re
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from ipaddress import ip_address
 from pathlib import Path
 from typing import Any, Final, NamedTuple, Protocol
@@ -103,6 +103,17 @@ class RejectedError(Exception):
         super().__init__(str(self.finding))
 
 
+class HashKey(NamedTuple):
+    """The options of a pool for `upstream-hash-by`, with a warning if they differ from nginx."""
+
+    options: Options
+    warning: str = ""
+
+
+HashKeyReader = Callable[[str], HashKey | None]
+"""Converts the value of `upstream-hash-by`; it returns None if no pool can hash that key."""
+
+
 class TranslationContext(Protocol):
     """The interface to the translation's caller: a node that watches Kubernetes, or an import."""
 
@@ -121,6 +132,9 @@ class TranslationContext(Protocol):
     @property
     def is_in_cluster(self) -> bool:
         """Whether the nodes run inside Kubernetes, and so can reach the cluster IPs of Services."""
+
+    def read_hash_key(self, text: str) -> HashKey | None:
+        """Convert the value of `upstream-hash-by`; return None if no pool can hash that key."""
 
     def users_file(self, ingress: HostIngress, secret: str, *, is_map: bool) -> Path:
         """Return the file with the users in a Secret, or raise `ValueError` with the reason.

@@ -6,12 +6,13 @@ from typing import Final
 from meshlb.config.schema import PoolSettings
 from meshlb.config.values.kinds import show_duration
 from meshlb.core.affinity.keys.key_kinds import KINDS
-from meshlb.foreign_config.draft import HASHED_TTL_S
-from meshlb.foreign_config.nginx.key_variables import RequestVariables
-from meshlb.foreign_config.notes import NOT_STICKY
+from meshlb.foreign_config.nginx.request_parts import request_parts
+from meshlb.foreign_config.nginx.templates import sole_variable
 from meshlb.kubernetes.translation.annotations import AS_IN_NGINX, SHARED_KEY, Annotations
 from meshlb.kubernetes.translation.objects import (
     SERVICE_UPSTREAM,
+    HashKey,
+    HashKeyReader,
     Options,
     RejectedError,
     option_kind,
@@ -21,6 +22,9 @@ from meshlb.kubernetes.translation.shared_key import shared_key_pool_options
 
 DEFAULT_STREAM_TIMEOUT_S: Final = 60.0
 """How long the transfer of a body may stall by default, both in ingress-nginx and in meshlb."""
+
+HASHED_TTL: Final = "1d"
+"""The `ttl` of a sticky rule for `upstream-hash-by`, whose hash never expired."""
 
 _PROTOCOLS: Final[dict[str, Options]] = {
     "HTTP": {},
@@ -37,18 +41,34 @@ _TIMEOUTS: Final = {
 """Maps annotations for time-outs to the options of a pool."""
 
 
-def pool_options_of(annotations: Annotations, *, is_import: bool = False) -> Options:
-    """Return the options for the pools of an Ingress, without their backends.
+def one_variable_key(text: str) -> HashKey | None:
+    """Return the key of a running node for `upstream-hash-by`; None unless it is one variable.
 
-    Args:
-        is_import: whether this is for `meshlb import`, and not for a running node.
+    Only an import accepts the host, the path, or a combination of variables. A running node serves
+    such Ingresses without that hash, so starting to apply it would move their clients.
+    """
+    variable = sole_variable(text)
+    if variable == "request_uri":
+        return HashKey({"hash_by": "target"})
+    # Unlike a plain hash, a sticky rule moves no client when the Service is scaled.
+    rules = [
+        {"by": by, **({"name": name} if name else {}), "ttl": HASHED_TTL}
+        for by, name in request_parts(variable)
+    ]
+    return HashKey({"sticky": rules}) if rules else None
+
+
+def pool_options_of(
+    annotations: Annotations, read_hash_key: HashKeyReader = one_variable_key
+) -> Options:
+    """Return the options for the pools of an Ingress, without their backends.
 
     Raises:
         RejectedError: the pods cannot be reached in the way that the Ingress asks for.
     """
     pool = {
         **_protocol_options(annotations),
-        **_balancing_options(annotations, is_import=is_import),
+        **_balancing_options(annotations, read_hash_key),
     }
     for name, option in _TIMEOUTS.items():
         if seconds := annotations.number(name):
@@ -134,7 +154,7 @@ def _sni_option(annotations: Annotations) -> Options:
     return {}
 
 
-def _balancing_options(annotations: Annotations, *, is_import: bool) -> Options:
+def _balancing_options(annotations: Annotations, read_hash_key: HashKeyReader) -> Options:
     """Return the pool options that choose a pod for a request.
 
     In order of precedence, they come from `meshlb.io/shared-key`, cookie affinity,
@@ -153,7 +173,7 @@ def _balancing_options(annotations: Annotations, *, is_import: bool) -> Options:
         annotations.warn("affinity", "expected cookie; ignored")
     if pool and annotations.has("upstream-hash-by"):
         annotations.warn("upstream-hash-by", f"has no effect next to `affinity`, {AS_IN_NGINX}")
-    if not pool and (hash_options := _hash_options(annotations, is_import=is_import)):
+    if not pool and (hash_options := _hash_options(annotations, read_hash_key)):
         return {"balance": "rendezvous", **hash_options}
     if (method := annotations.text("load-balance")) in ("ewma", "least_conn"):
         pool["balance"] = "least-connections"
@@ -162,37 +182,20 @@ def _balancing_options(annotations: Annotations, *, is_import: bool) -> Options:
     return pool
 
 
-def _hash_options(annotations: Annotations, *, is_import: bool) -> Options:
-    """Return the pool options for `upstream-hash-by`; empty if a pool cannot hash that key.
-
-    Only an import accepts the host, the path, or a combination of variables as the key. A running
-    node serves such Ingresses without that hash, so starting to apply it would move their clients.
-    """
+def _hash_options(annotations: Annotations, read_hash_key: HashKeyReader) -> Options:
+    """Return the pool options for `upstream-hash-by`; empty if a pool cannot hash that key."""
     if not (text := annotations.text("upstream-hash-by")):
         return {}
     variable = text.strip("${}")
-    is_one_variable = re.fullmatch(r"\w+", variable, re.ASCII)
-    is_supported = is_import or (
-        is_one_variable and variable not in ("document_uri", "host", "uri")
-    )
-    expression = f"${variable}" if is_one_variable else text
-    # The nginx importer converts the variables to session keys, such as a header or a cookie.
-    keys = RequestVariables({}).keys_of(expression) if is_supported else ()
-
-    # A key's `note` is the importer's warning; the prefix `NOT_STICKY` says that affinity is lost.
-    if not keys or any(
-        key.note.startswith(NOT_STICKY) or (key.name and not _is_valid_name(key.by, key.name))
-        for key in keys
-    ):
+    key = read_hash_key(f"${variable}" if re.fullmatch(r"\w+", variable, re.ASCII) else text)
+    rules = key.options.get("sticky", ()) if key else ()
+    if key is None or not all(_is_valid_name(rule["by"], rule.get("name")) for rule in rules):
         advice = "expected one variable for the address, the URI, a header, a cookie or an argument"
         annotations.warn("upstream-hash-by", f"{advice}; ignored")
         return {}
-    if keys[0].note:
-        annotations.warn("upstream-hash-by", keys[0].note)
-    if keys[0].hash_by:
-        return {"hash_by": keys[0].hash_by}
-    # Unlike a plain hash, a sticky rule moves no client when the Service is scaled.
-    return {"sticky": [key.rule(show_duration(HASHED_TTL_S)) for key in keys]}
+    if key.warning:
+        annotations.warn("upstream-hash-by", key.warning)
+    return key.options
 
 
 def _warn_about_session_moves(annotations: Annotations) -> None:

@@ -34,6 +34,7 @@ from meshlb.foreign_config.draft import (
     parse_number,
     to_label,
 )
+from meshlb.foreign_config.nginx.key_variables import RequestVariables
 from meshlb.foreign_config.notes import NOT_STICKY, ROUTE_LOST
 from meshlb.foreign_config.session_keys import SHARED_KEY_ADVICE, URL_HASH_ADVICE, ForeignKey
 from meshlb.foreign_config.source import SourceLine, UnreadableError
@@ -57,11 +58,13 @@ from meshlb.kubernetes.translation.objects import (
     HAS_OTHER_TLS,
     SERVICE_UPSTREAM,
     Finding,
+    HashKey,
     HostIngress,
     RejectedError,
     external_backends,
     may_refuse_clients,
 )
+from meshlb.kubernetes.translation.pools import HASHED_TTL
 from meshlb.kubernetes.translation.routes import TO_HTTPS
 from meshlb.migration.ingress import controllers
 from meshlb.migration.ingress.controllers import INGRESS_NGINX, Controllers
@@ -522,6 +525,15 @@ class _Reader:
         # If Secrets of several namespaces have one name, the later ones get a suffix.
         is_first = self.secret_namespaces.setdefault(name, namespace) == namespace
         return self.secrets / to_label(name if is_first else f"{name}-{namespace}")
+
+    def read_hash_key(self, text: str) -> HashKey | None:
+        """Convert the value of `upstream-hash-by` like the key of a `hash` in nginx's files."""
+        keys = RequestVariables({}).keys_of(text)
+        if not keys or any(key.note.startswith(NOT_STICKY) for key in keys):
+            return None
+        if keys[0].hash_by:
+            return HashKey({"hash_by": keys[0].hash_by}, keys[0].note)
+        return HashKey({"sticky": [key.rule(HASHED_TTL) for key in keys]}, keys[0].note)
 
     def users_file(self, ingress: HostIngress, secret: str, *, is_map: bool) -> Path:
         """Return the mounted htpasswd file of a Secret; raise `ValueError` if it is unusable."""

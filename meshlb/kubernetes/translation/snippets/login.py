@@ -4,7 +4,7 @@ import re
 from typing import Final
 
 from meshlb.config.schema import RouteSettings
-from meshlb.foreign_config.nginx.logins import auth_path_of
+from meshlb.foreign_config.nginx.login_urls import auth_path_of
 from meshlb.foreign_config.nginx.parser import Directive
 from meshlb.kubernetes.translation.locations import matches
 from meshlb.kubernetes.translation.logins import LoginService

@@ -6,7 +6,7 @@ import pytest
 
 from meshlb.config import parse
 from meshlb.config.schema import ListenerSettings, RouteSettings
-from meshlb.foreign_config.nginx.logins import sign_in_of
+from meshlb.foreign_config.nginx.login_urls import sign_in_of
 from meshlb.migration.convert import Conversion, convert_text
 from tests.fakes.passwords import HASH_BY_TOOL
 from tests.unit.migration.importing import imported, listener_of
