@@ -18,6 +18,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from http.client import parse_headers
 from pathlib import Path
+from unittest.mock import patch
 
 from meshlb.foreign_config.source import SourceKind, UnreadableError
 from meshlb.migration.convert import Conversion, convert_text
@@ -25,6 +26,7 @@ from tests.fakes.certificates import Authority
 from tests.peers.beside.access.comparison import ask, renamed
 from tests.peers.beside.access.haproxy import TIMEOUTS, HAProxyAccess
 from tests.peers.beside.access.samples import Request
+from tests.peers.beside.words import FIXED_SALT
 from tests.peers.harness import backends
 from tests.peers.harness.backends import Backend, tool
 from tests.peers.harness.child import PATIENCE_S
@@ -117,7 +119,7 @@ def squid_file(chance: random.Random) -> str:
     return "\n".join(lines) + "\n"
 
 
-def _requests(text: str, port: int) -> list[Request]:
+def _requests(text: str, port: int, network: str) -> list[Request]:
     def login(password: str) -> str:
         return f"Authorization: Basic {b64encode(f'ann:{password}'.encode()).decode()}"
 
@@ -128,7 +130,11 @@ def _requests(text: str, port: int) -> list[Request]:
             for fields in ((), (f"Proxy-{login('own')}",))
         ]
     passwords = PASSWORDS if "userlist" in text else PASSWORDS[:1]
-    return [Request("/client", fields=("Host: x.example", login(each))) for each in passwords]
+    # Each attempt has its own address, because a node slows down a client that guesses passwords.
+    return [
+        Request("/client", f"{network}.{10 + at}", fields=("Host: x.example", login(password)))
+        for at, password in enumerate(passwords)
+    ]
 
 
 class Recorder:
@@ -237,6 +243,7 @@ class ReceivedComparison:
         values |= self._recorder.ports
         return re.sub(f"%({'|'.join(values)})%", lambda name: str(values[name[1]]), sample)
 
+    @patch("bcrypt.gensalt", lambda _: FIXED_SALT)
     def _import(self, text: str, port: int) -> Conversion | None:
         folder = self._node.folder / str(port)
         folder.mkdir(parents=True, exist_ok=True)
@@ -289,10 +296,9 @@ class ReceivedComparison:
             if time.monotonic() > deadline:
                 break  # A missing probe is a difference.
             time.sleep(0.1)
-        statuses = {
-            port: [ask(port, each) for each in _requests(text, port)]
-            for port, text in texts.items()
-        }
+        statuses = {}
+        for port, text in texts.items():
+            statuses[port] = [ask(port, it) for it in _requests(text, port, self._network(port))]
         return {port: (statuses[port], seen[port].copy()) for port in texts}
 
     def _old_proxy(self, texts: dict[int, str]) -> Backend:

@@ -33,6 +33,7 @@ DIRECTIVE = re.compile(
 """Matches a directive at the start of a line, without its `;`, its block and its comment."""
 UNKNOWN_WORD = "mutant"
 FIXED_SALT = b"$2b$04$......................"
+"""A salt with the lowest cost, which makes the hashes of an import quick and repeatable."""
 
 NOTICED = "changes the result or a note"
 NOTED = "is in a line that has a note"
