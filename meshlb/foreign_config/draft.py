@@ -810,13 +810,16 @@ def valid_conditions(route: Options) -> Options:
 
 def _move_headers_to_listener(listener: ListenerDraft) -> None:
     """Move the header edits that all serving routes have in common to the listener."""
-    routes = [
+    serving = [
         route.options for route in listener.routes if route.options.keys() & POOL_SPLIT_OR_FILES
     ]
-    if not routes or listener.protocol != "http":
+    if not serving or listener.protocol != "http":
         return
+    # The listener's edits of responses apply to redirects and fixed answers too.
+    responding = [route.options for route in listener.routes if "refuse" not in route.options]
     # An action is a key of `headers`, such as `set_request`.
-    for action, fields in list(routes[0].get("headers", {}).items()):
+    for action, fields in list(serving[0].get("headers", {}).items()):
+        routes = serving if action.endswith("_request") else responding
         if action.endswith("_request") and any("auth" in route for route in routes):
             continue  # A login service gets the listener's headers too, and may trust them.
         for name, value in list(fields.items()):

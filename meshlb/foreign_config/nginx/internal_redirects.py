@@ -66,10 +66,10 @@ def _locations_for(
     indexes = {index for case in where for *_, index in server.rules_by_path.near(case)}
     for rule in (server.location_rules[index] for index in sorted(indexes) if index >= start):
         overlap = all_of([where, rule.where])
-        # A rule with `slashless_path` only redirects `/app` to `/app/`.
-        if overlap and not rule.slashless_path and (after is None or certain_cases(overlap)):
+        # A rule with `slashless_path` redirects `/app` to `/app/`, and so leads there too.
+        if overlap and (after is None or (certain_cases(overlap) and not rule.slashless_path)):
             yield rule.scope
-            if overlap == where:
+            if overlap == where and not rule.slashless_path:
                 return  # This location takes all of the requests.
 
 

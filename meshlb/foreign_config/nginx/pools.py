@@ -61,6 +61,9 @@ _SERVER_FLAGS: Final = frozenset(("backup", "max_conns", "route", "slow_start", 
 
 _BALANCING_DIRECTIVES: Final = ("fair", "hash", "ip_hash", "least_conn", "queue", "sticky")
 
+_HOSTS: Final = frozenset(("host", "http_host", "ssl_server_name"))
+"""The variables that have the requested host."""
+
 _STICKY_FLAGS: Final = frozenset(("cookie", "httponly", "no_fallback", "secure"))
 """The words in `sticky` that have no `=`, and yet are not the cookie's name."""
 _TIME: Final = re.compile(r"(\d{1,10})(ms|[smhdwMy]?)", re.ASCII)
@@ -357,7 +360,12 @@ def tls_to_backends(
     if name in ("", "$proxy_host"):  # That variable is the default.
         name = upstream
     uses_name = verifies or scope.use_value(f"{module}ssl_server_name") == "on"
-    if name in ("$host", "$http_host", "$ssl_server_name") and module == "proxy_":
+    # `use_request_host` sends the `Host` that the backend gets.
+    sends_host = any(
+        header.value.lower() == "host" and _HOSTS & {*variables_in(header.text)}
+        for header in scope.peek("proxy_set_header")
+    )
+    if uses_name and sole_variable(name) in _HOSTS and sends_host and module == "proxy_":
         tls["use_request_host"] = True
     elif uses_name and is_valid_option(
         "pool.*.tls.server_name", host := re.sub(r":\d+\Z", "", name)

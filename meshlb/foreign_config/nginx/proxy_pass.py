@@ -342,7 +342,7 @@ def _path_changes(
         inserts_slash = uri.endswith("/") and not location_path.endswith("/") and uri != "/"
         route_path = escape_path(location_path)
         if strip is not None:
-            where = one_of([Criterion("path", route_path)]) if inserts_slash else ALWAYS
+            where = one_of([Criterion("path", f"{route_path}/*")]) if inserts_slash else ALWAYS
             yield where, _strip_option(escape_path(strip))
         elif not _keeps_redirects(scope):
             server.http.notes.add_for_line(pass_directive, _BACKEND_REDIRECTS_ADVICE)

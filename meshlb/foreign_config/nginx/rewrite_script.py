@@ -80,6 +80,9 @@ _UNSUPPORTED_RESPONSE_ADVICE: Final = (
 PATH_UNCHANGED_ADVICE: Final = (
     "meshlb cannot convert this pattern, so the path stays as it is: see `rewrite` of a route"
 )
+_CHANGED_PATH_ADVICE: Final = (
+    "nginx saw the path of an earlier `rewrite` here, but the route sees that of the client"
+)
 _IGNORED_BREAK_ADVICE: Final = (
     "nginx skipped this line after a `break`, but routes change the path of those requests too: "
     "put a route without the change in front of them"
@@ -339,6 +342,10 @@ def _read_response(
     paths = _paths_matching_rewrite(server, line) if line.name == "rewrite" else ALWAYS
     if line.name == "rewrite" and is_access_rule and _may_have_new_path(server):
         responses = []  # Its routes would test the original path instead of the changed one.
+    elif responses and _may_have_new_path(server):
+        names = variables_in(" ".join(line.words))
+        if line.name == "rewrite" or any(it.isdigit() or it in ("args", "uri") for it in names):
+            server.http.notes.add_for_line(line, _CHANGED_PATH_ADVICE)
 
     # If the response cannot be converted, fail closed, or at least keep later routes from
     # getting the requests of a `return`.

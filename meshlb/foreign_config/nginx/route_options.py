@@ -6,9 +6,9 @@ force; its `use_…` methods also mark them as converted, so that they get no no
 
 import re
 from collections.abc import Mapping, Sequence
-from dataclasses import replace
 from typing import Final
 
+from meshlb.core.protocols.http.placeholders import HOST
 from meshlb.foreign_config import defaults
 from meshlb.foreign_config.draft import Options, PoolDraft
 from meshlb.foreign_config.nginx import files as nginx_files
@@ -22,6 +22,7 @@ from meshlb.foreign_config.nginx.parser import Directive
 from meshlb.foreign_config.nginx.pools import seconds_of
 from meshlb.foreign_config.nginx.server_draft import ServerDraft
 from meshlb.foreign_config.nginx.syntax import Scope
+from meshlb.foreign_config.nginx.templates import substituted
 from meshlb.foreign_config.routing import header_fields
 from meshlb.foreign_config.routing.limits import (
     ONE_LIMIT_ADVICE,
@@ -225,13 +226,12 @@ def _apply_header_directive(options: Options, line: Directive, variables: Mappin
 
     # Without `always`, nginx leaves the header out of error responses.
     statuses = header_fields.NGINX_SUCCESS_STATUSES
-    always = replace(line, words=(*line.words[:2], "always"))
     if "answer" in options or "redirect" in options:
         status = options.get("redirect_status") or options["answer"].get("status", 200)
         is_sent = str(status) in statuses
-        return header_fields.apply_nginx_directive(options, always, variables) if is_sent else ""
+        return header_fields.apply_nginx_directive(options, line, variables) if is_sent else ""
     converted: Options = {}
-    advice = header_fields.apply_nginx_directive(converted, always, variables)
+    advice = header_fields.apply_nginx_directive(converted, line, variables)
     for name, value in converted.get("headers", {}).get("add_response", {}).items():
         if not header_fields.edit_on_status(options, statuses, "add_response", name, value):
             return header_fields.UNSUPPORTED_VALUE_ADVICE
@@ -245,9 +245,14 @@ def _set_upstream_host(
 
     It is not set if a directive sets it, nor for a gRPC backend that has no domain name.
     """
-    header_names = [directive.value.lower() for directive in scope.use_all(f"{module}set_header")]
+    hosts = [it for it in scope.use_all(f"{module}set_header") if it.value.lower() == "host"]
+    if hosts and server.listener.bind.port not in (80, 443):
+        # Clients name this port in `Host`, but `$host` leaves it out.
+        value = substituted(hosts[-1].words[-1], server.variables.constants())
+        if value == "$host":
+            header_fields.edit(options, "set_request", "Host", HOST)
     is_domain_name = upstream not in server.http.upstreams and re.search(r"\.[A-Za-z]", upstream)
-    if "host" in header_names or (module == "grpc_" and not is_domain_name):
+    if hosts or (module == "grpc_" and not is_domain_name):
         return False
     host = "localhost" if upstream.startswith("unix:") else upstream
     return header_fields.edit(options, "set_request", "Host", host)

@@ -169,11 +169,9 @@ def _read_location(server: ServerDraft, rule: LocationRule) -> None:
         server.add_route(in_location, refusal_option(NOT_FOUND), scope)
     # nginx redirects `/app` to `/app/` if that location has a backend.
     elif rule.slashless_path:
-        server.add_route(
-            in_location,
-            {"redirect": f"{rule.slashless_path}/{{query}}", "redirect_status": 301},
-            scope,
-        )
+        redirect = {"redirect": f"{rule.slashless_path}/{{query}}", "redirect_status": 301}
+        set_response_headers(server, redirect, scope)
+        server.add_route(in_location, redirect, scope)
         return
     elif is_server_itself or not read_script(server, scope, in_location):
         refusal_index = len(server.routes)

@@ -11,6 +11,7 @@ from typing import Any, Final
 from meshlb.core.protocols.http.placeholders import CLIENT, HOST, IN_FIELDS, REQUEST_ID
 from meshlb.foreign_config.draft import Options, is_valid_option
 from meshlb.foreign_config.nginx.parser import Directive
+from meshlb.foreign_config.nginx.templates import substituted, variables_in
 from meshlb.foreign_config.routing.client_certificates import FIELD_BY_NGINX_VARIABLE
 
 TRUSTED_PROXIES_ADVICE: Final = (
@@ -102,7 +103,6 @@ _is_relayed_by_own_name: Final = re.compile(
 """Matches the fields for which a variable of the same name, such as `$content_type`, stands for the
 incoming value. With others, such as `Remote-User $remote_user`, nginx overwrites that value.
 """
-_forbids_cache: Final = re.compile(r"no-store|no-cache|private|max-age=0\b", re.IGNORECASE).search
 _has_placeholder: Final = re.compile(IN_FIELDS.pattern).search
 """Finds a placeholder, such as `{client}`, that meshlb would replace in the value of a field."""
 _REMOVE_ACTION_BY_SET_ACTION: Final = {
@@ -223,17 +223,6 @@ def apply_nginx_directive(
             (name, value.strip())
             for name, _, value in (word.partition(":") for word in directive.words)
         ]
-    elif action == "add_response" and fields and "always" not in directive.words[2:]:
-        # Without `always`, nginx omits the field from error responses. That matters for a field
-        # that allows caching, as caches would keep errors. Other fields do no harm there.
-        name, value = fields[0]
-        allows_caching = "$" not in value and _forbids_cache(value) is None
-        if name.lower() in ("cache-control", "expires") and allows_caching:
-            return (
-                ""
-                if edit_on_status(options, NGINX_SUCCESS_STATUSES, action, name, value)
-                else UNSUPPORTED_VALUE_ADVICE
-            )
 
     variables = {**_PLACEHOLDER_BY_VARIABLE, **(variables or {})}
     advice_by_field = [_edit_field(options, action, *field, variables) for field in fields]
@@ -245,6 +234,7 @@ def _edit_field(
 ) -> str:
     """Apply nginx's edit of one field; return the advice for a note, or "" if none is needed."""
     lower_name = name.lower()
+    value = substituted(value, {})
     if _has_placeholder(value.replace("${", "$")):
         # nginx sends a text such as `{client}` as it is; meshlb would replace it.
         if action == "set_request":
@@ -263,12 +253,10 @@ def _edit_field(
             return TRUSTED_PROXIES_ADVICE if lower_name.startswith("x-forwarded-") else ""
 
     # Unknown variables keep their `$`.
-    substituted = re.sub(
-        r"\$\{?(\w+)\}?", lambda variable: variables.get(variable[1], variable[0]), value
-    )
-    if "$" not in substituted and edit(options, action, name, substituted):
+    known = substituted(value, variables)
+    if not variables_in(known) and edit(options, action, name, known):
         return ""
-    if "$" in value and action == "set_request":
+    if variables_in(value) and action == "set_request":
         return handle_unsupported_value(options, name, value)
     return UNSUPPORTED_VALUE_ADVICE if value else removal_advice(action, name)
 

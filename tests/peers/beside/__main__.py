@@ -13,6 +13,7 @@ from tests.peers.beside.access.comparison import LET_IN, SILENT, AccessDialect, 
 from tests.peers.beside.access.haproxy import HAProxyAccess
 from tests.peers.beside.access.nginx import NginxAccess
 from tests.peers.beside.edits import EditComparison
+from tests.peers.beside.forwarded import ForwardedComparison
 from tests.peers.beside.haproxy import HAProxy
 from tests.peers.beside.nginx import Nginx
 from tests.peers.beside.received import ReceivedComparison
@@ -44,10 +45,10 @@ def main() -> None:
                 ("routing", compare_routing),
                 ("access", compare_access),
                 ("edits", compare_edits),
-                ("received", compare_received),
+                ("received", compare_forwarded if proxy == "nginx" else compare_received),
                 ("snippets", compare_snippets),
             )
-            if chosen.only in (None, name) and proxy != ("nginx" if name == "received" else "squid")
+            if chosen.only in (None, name) and (proxy != "squid" or name == "received")
             for difference in compare(
                 proxy, random.Random(chosen.seed), chosen.samples, chosen.shown
             )
@@ -83,6 +84,18 @@ def compare_edits(proxy: str, chance: random.Random, count: int, shown: int) -> 
         samples = [comparison.sample(chance) for _ in range(count)]
         found = [each for each in comparison.findings(samples) if each]
         print(f"{proxy}, edits: {comparison.summary()}, {len(found)} differ", flush=True)
+        for each in comparison.shrunk(found[:shown]):
+            print(comparison.describe(each), flush=True)
+    return found
+
+
+def compare_forwarded(proxy: str, chance: random.Random, count: int, shown: int) -> list[Finding]:
+    """Return the files of nginx that pass `--strict`, and yet differ; print some."""
+    with tempfile.TemporaryDirectory() as folder:
+        comparison = ForwardedComparison(Path(folder))
+        samples = [comparison.sample(chance) for _ in range(count)]
+        found = [each for each in comparison.findings(samples) if each]
+        print(f"{proxy}, received: {comparison.summary()}, {len(found)} differ", flush=True)
         for each in comparison.shrunk(found[:shown]):
             print(comparison.describe(each), flush=True)
     return found

@@ -11,6 +11,7 @@ from tests.peers.beside.access.comparison import LET_IN, AccessDialect, Comparis
 from tests.peers.beside.access.haproxy import HAProxyAccess
 from tests.peers.beside.access.nginx import NginxAccess
 from tests.peers.beside.edits import EditComparison
+from tests.peers.beside.forwarded import ForwardedComparison
 from tests.peers.beside.haproxy import HAProxy
 from tests.peers.beside.nginx import Nginx
 from tests.peers.beside.received import ReceivedComparison
@@ -108,3 +109,13 @@ def test_a_probe_with_tls_where_haproxy_had_none_is_found(tmp_path: Path) -> Non
     )
     (found,) = comparison.differences([sample])
     assert "('tls', 'yes')" in found.partition("now:")[2]
+
+
+def test_a_strict_import_of_nginx_redirects_and_forwards_as_nginx_did(tmp_path: Path) -> None:
+    require("nginx")
+    chance = random.Random(7)
+    comparison = ForwardedComparison(tmp_path)
+    samples = [comparison.sample(chance) for _ in range(RECEIVED_SAMPLES)]
+    found = [comparison.describe(each) for each in comparison.findings(samples) if each]
+    assert not found, "\n".join(found)
+    assert min(comparison.counts["answered 2xx"], comparison.counts["answered 3xx"]) > 0

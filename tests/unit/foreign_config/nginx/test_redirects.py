@@ -90,3 +90,17 @@ def test_a_redirect_that_a_route_would_write_differently_gets_a_note(line: str) 
 def test_a_path_without_the_slash_of_a_backends_location_is_redirected(locations, answer) -> None:
     found = imported(f"server {{ {locations % 'proxy_pass http://10.0.0.1;'} }}")
     assert http_answer(served(found), "a.test", "/app?x=1") == answer
+
+
+@pytest.mark.parametrize("server", ["add_header X-A b always;", ""])
+def test_a_redirect_has_only_the_headers_of_its_own_location(server: str) -> None:
+    backend = "location / { add_header X-A b always; proxy_pass http://10.0.0.1; }"
+    found = imported(f"server {{ {server} location /old {{ return 301 /new; }} {backend} }}")
+    assert found.text.count("X-A") == 1
+    assert bool(served(found).headers.add_response) == bool(server)
+
+
+@pytest.mark.parametrize("line", ["return 302 https://b.test$uri", "rewrite ^/b /c redirect"])
+def test_a_redirect_after_a_rewrite_gets_a_note(line: str) -> None:
+    found = imported(SERVER % f"location / {{ rewrite ^/a/(.*) /$1; {line}; }} gzip off")
+    assert "earlier `rewrite`" in "".join(found.notes.lines())

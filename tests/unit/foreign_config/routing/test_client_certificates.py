@@ -20,6 +20,7 @@ http {
     location / {
       if ($ssl_client_s_dn != "CN=a.b") { return 403; }
       proxy_set_header X-Subject $ssl_client_s_dn;
+      proxy_set_header Host $host;
       proxy_ssl_server_name on; proxy_ssl_name $host; proxy_pass https://app;
     }
   }
