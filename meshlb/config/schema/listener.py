@@ -355,7 +355,8 @@ class ListenerSettings(DeclaredTable):
     digits and hyphens, as nginx does. CGI, WSGI and PHP read `X_User` as `X-User`, so set this if
     your application trusts a header that a proxy in front sets. Routes and sticky rules do not see
     the dropped headers either. A request that has one is served in Python, and one with such a
-    trailer gets 400."""
+    trailer gets 400. With `ingress`, the default is `true`, unless the controller's ConfigMap has
+    `enable-underscores-in-headers`."""
 
     abort_on_close: Annotated[bool, FLAG] = option_for(HTTP + FORWARD, default=True)
     """Abort a request, and tell the backend at once, when the client closes its side of the

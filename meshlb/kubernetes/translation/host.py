@@ -159,6 +159,14 @@ def _read_annotations(host: HostState, ingress: IngressState) -> None:
         )
 
     ingress.login_service = login_service(host.name, annotations, host.config)
+    # Snippets come before the Secret, whose absence in an import must not hide their faults.
+    for name in filter(annotations.has, directives.ANNOTATIONS):
+        if not context.allows_snippets:
+            raise RejectedError(name, "remove it, or set `kubernetes.allow_snippets`")
+        variables = _location_variables(manifest) if name == directives.LOCATION_SNIPPET else {}
+        snippet = ingress.snippets[name] = blocks.translate(name, annotations, variables)
+        if snippet.login is not None:
+            snippet.auth = snippet.login.auth_with_own_pool(manifest, context)
     ingress.policy.login = password_login(manifest, annotations, context)
     if ingress.login_service and ingress.policy.login:
         advice = "a route can ask for only one login, and there is a login service too"
@@ -167,13 +175,7 @@ def _read_annotations(host: HostState, ingress: IngressState) -> None:
 
     if annotations.flag("service-upstream") and not context.is_in_cluster:
         annotations.warn("service-upstream", "a node with `kubernetes.api` connects to the pods")
-    for name in filter(annotations.has, directives.ANNOTATIONS):
-        if not context.allows_snippets:
-            raise RejectedError(name, "remove it, or set `kubernetes.allow_snippets`")
-        variables = _location_variables(manifest) if name == directives.LOCATION_SNIPPET else {}
-        snippet = ingress.snippets[name] = blocks.translate(name, annotations, variables)
-        if snippet.login is not None:
-            snippet.auth = snippet.login.auth_with_own_pool(manifest, context)
+    for name in ingress.snippets:
         _warn_about_snippet_conflicts(ingress, name)
 
 

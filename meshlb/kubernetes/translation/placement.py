@@ -5,11 +5,12 @@ Ingresses both have `/api`, the older one wins. The host's oldest Ingress also g
 requests, if it has a `defaultBackend` or a redirect.
 """
 
+from bisect import bisect_left, bisect_right
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import replace
-from functools import partial
+from functools import cache, partial
 from typing import Final
 
 from meshlb.kubernetes.translation import locations
@@ -229,6 +230,7 @@ def _add_slash_locations(host: HostState) -> None:
     exact_paths = {
         (each.owner, each.path.text) for each in host.locations if each.path.kind == EXACT
     }
+    start_of = cache(lambda text: locations.literal_prefix(text).lower())
     for location in list(host.locations):
         owner = location.owner
         path = location.path
@@ -242,12 +244,13 @@ def _add_slash_locations(host: HostState) -> None:
         match = {"path_regex": f"{location.match['path_regex'].removesuffix('/')}/"}
         slash = Location(owner, slash_path, match, location.target)
         start = end = host.locations.index(location)
-        while start and sort_key(host.locations[start - 1]) < sort_key(slash):
+        slash_key = sort_key(slash)
+        while start and sort_key(host.locations[start - 1]) < slash_key:
             start -= 1
         overlapped = [
             (index, other)
             for index, other in enumerate(host.locations[start:end], start)
-            if _may_overlap(slash_path, other.path)
+            if _may_overlap(start_of(slash_path.text), start_of(other.path.text))
         ]
         if not overlapped:
             continue
@@ -268,9 +271,8 @@ def _add_slash_locations(host: HostState) -> None:
                 break
 
 
-def _may_overlap(path: IngressPath, other: IngressPath) -> bool:
-    """Return whether two regular expressions may match the same request."""
-    first, second = (locations.literal_prefix(each.text).lower() for each in (path, other))
+def _may_overlap(first: str, second: str) -> bool:
+    """Return whether two expressions with these literal prefixes may match the same request."""
     return first.startswith(second) or second.startswith(first)
 
 
@@ -373,6 +375,14 @@ def _check_wildcard_paths(host: HostState) -> None:
     path belongs to another namespace, or if clients would bypass its access rule or its 503.
     Otherwise it stays, on a node with a warning, and bypasses no rule of a path that it overlaps.
     """
+    by_text: dict[str, list[Location]] = {}
+    for location in host.locations:
+        by_text.setdefault(location.path.text, []).append(location)
+    restricted_starts = sorted(
+        _literal_start(each).lower()
+        for each in host.locations
+        if each.owner.restricts_access or each.owner.rejection or each.guards
+    )
     for location in list(host.locations):
         owner = location.owner
         path = location.path
@@ -381,8 +391,9 @@ def _check_wildcard_paths(host: HostState) -> None:
 
         shorter_path_owners = [
             other.owner
-            for other in host.locations
-            if other.owner is not owner and path.text.startswith(other.path.text)
+            for text in _prefixes_of(path.text)
+            for other in by_text.get(text, ())
+            if other.owner is not owner
         ]
         is_unrestricted = not (owner.rejection or owner.restricts_access)
         crosses_namespaces = any(
@@ -396,13 +407,29 @@ def _check_wildcard_paths(host: HostState) -> None:
         ):
             advice = _SHORTER_PATH_APPLIES
             host.locations.remove(location)
+            by_text[path.text].remove(location)
         else:
-            if not owner.rejection:
+            own_count = bool(owner.restricts_access or location.guards)
+            start = _literal_start(location).lower()
+            if not owner.rejection and _related_count(restricted_starts, start) > own_count:
                 _keep_overlapped_rules(host, location)
             if host.context.is_import:
                 continue
             advice = "has no `use-regex`, so each `*` stands for any characters"
         owner.annotations.add_finding(Finding(f"path {path.text}", advice))
+
+
+def _prefixes_of(text: str) -> Iterator[str]:
+    return (text[:length] for length in range(1, len(text) + 1))
+
+
+def _related_count(sorted_texts: list[str], start: str) -> int:
+    """Return how many of the texts begin with `start`, or are a beginning of it."""
+    longer = bisect_left(sorted_texts, f"{start}\U0010ffff") - bisect_right(sorted_texts, start)
+    return longer + sum(
+        bisect_right(sorted_texts, prefix) - bisect_left(sorted_texts, prefix)
+        for prefix in _prefixes_of(start)
+    )
 
 
 def _keep_overlapped_rules(host: HostState, wildcard: Location) -> None:
@@ -561,10 +588,14 @@ def _widen_access_rules(host: HostState) -> None:
     expect a plain string prefix, as in a `location` of nginx. The additional requests still go to
     the pool that ingress-nginx chooses for them.
     """
+    has_wildcards = any("*" in location.match.get("path", "") for location in host.locations)
+    later_prefixes: dict[str, tuple[int, Location]] = {}
     # Go backwards, so that an insertion does not shift the indexes that are still to come.
     for index, location in reversed(list(enumerate(host.locations))):
         owner = location.owner
         text = location.match.get("path", "")
+        if not location.match.get("exact"):
+            later_prefixes[_path_with_slash(location.match)] = index, location
         # Skip other path types, wildcards, and paths that end in a slash or needed escaping.
         if (
             location.path.kind != IMPLEMENTATION_SPECIFIC
@@ -576,9 +607,8 @@ def _widen_access_rules(host: HostState) -> None:
             continue
 
         # Find the location that would otherwise get `/admin.php`.
-        later = host.locations[index + 1 :]
-        covering = (other for other in later if text.startswith(_path_with_slash(other.match)))
-        parent = next((other for other in covering if not other.match.get("exact")), None)
+        covering = [later_prefixes[each] for each in _prefixes_of(text) if each in later_prefixes]
+        parent = min(covering)[1] if covering else None
         if parent is None or parent.owner.restricts_access or parent.owner.rejection:
             continue
         if "pool" in parent.target and parent.owner.name.namespace == owner.name.namespace:
@@ -586,6 +616,7 @@ def _widen_access_rules(host: HostState) -> None:
                 owner, location.path, {"path": f"{text}*"}, parent.target, served_by=parent
             )
             # A longer `/admin-panel` comes later if a login has moved ahead of a wildcard.
+            later = host.locations[index + 1 :] if has_wildcards else []
             longer = (
                 position
                 for position, other in enumerate(later, start=index + 1)

@@ -179,12 +179,13 @@ def _parse_networks(text: str) -> Networks:
     if len(words) > NETWORKS_MAX:
         return _NO_NETWORKS
     try:
-        return Networks([_normalise_network(word) for word in words])
+        return Networks([normalise_network(word) for word in words])
     except ValueError:
         return _NO_NETWORKS
 
 
-def _normalise_network(word: str) -> str:
+def normalise_network(word: str) -> str:
+    """Return an address or a network as routes have it, or raise `ValueError`."""
     try:
         return network_text(word)
     except ValueError:  # ingress-nginx drops the bits to the right of the mask.

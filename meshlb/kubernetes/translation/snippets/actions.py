@@ -1,6 +1,5 @@
 """Translates the directives that decide who answers: `return`, `rewrite`, `allow` and `deny`."""
 
-import ipaddress
 from collections.abc import Iterable, Iterator
 from typing import Final
 
@@ -12,7 +11,7 @@ from meshlb.foreign_config.nginx.parser import Directive
 from meshlb.foreign_config.nginx.templates import substituted, variables_in
 from meshlb.kubernetes.translation.locations import URL_SCHEMES
 from meshlb.kubernetes.translation.objects import Options, RejectedError, schema_error
-from meshlb.kubernetes.translation.policy import redirect_to
+from meshlb.kubernetes.translation.policy import normalise_network, redirect_to
 from meshlb.kubernetes.translation.snippets.conditions import both, regex_of
 from meshlb.kubernetes.translation.snippets.directives import UnsupportedError
 
@@ -136,7 +135,6 @@ def _network_of(directive: Directive) -> str:
         return "all"
     try:
         (text,) = directive.words
-        # nginx drops the bits to the right of the mask too.
-        return str(ipaddress.ip_network(text, strict=False))
+        return normalise_network(text)
     except ValueError:
         raise UnsupportedError(directive, "expected an IP address, a network or `all`") from None

@@ -85,13 +85,13 @@ def if_condition(block: Directive) -> Options:
     words[:1] = filter(None, [words[0].removeprefix("(")])
     words[-1:] = filter(None, [words[-1].removesuffix(")")])
     match words:
-        case [subject, "=" | "!=" | "~" | "~*" | "!~" | "!~*" as operator, value]:
+        case [subject, "=" | "!=" | "~" | "~*" | "!~" | "!~*" as written, value]:
             variable = sole_variable(subject)
         case _:
             raise UnsupportedError(block, _TESTS_ADVICE)
 
-    is_negated = operator.startswith("!")
-    operator = operator.removeprefix("!")
+    is_negated = written.startswith("!")
+    operator = written.removeprefix("!")
     if operator == "=" and "$" in value:
         raise UnsupportedError(block, "expected a value without variables")
     if (variable, operator) == ("scheme", "=") and value in _OTHER_SCHEME:

@@ -2,6 +2,7 @@
 
 import io
 import os
+import random
 from unittest.mock import Mock
 
 import pytest
@@ -12,6 +13,7 @@ from meshlb.kubernetes.translation.routes import SHADOWING_LOCATIONS_MAX
 from meshlb.kubernetes.translation.snippets.blocks import ADDRESS_RULES_MAX, SNIPPET_ROUTES_MAX
 from meshlb.kubernetes.translation.snippets.directives import SNIPPET_CHARACTERS_MAX
 from meshlb.kubernetes.translation.snippets.scope import GUARDED_CONDITIONS_MAX
+from tests.peers.beside import snippets as generated
 from tests.unit.kubernetes.translation.cluster import (
     CHALLENGE,
     LOGIN,
@@ -308,6 +310,7 @@ def translated_with(name: str, snippet: str, says: dict[str, str] | None = None)
         "location ^~ /a { deny all; } location ~ b { return 404; }",
         "limit_except GET { allow 10.0.0.0/8; deny all; }",
         "deny unix:;",
+        "deny fe80::1%lo;",
         "deny 192.0.2.1 192.0.2.2;",
         "return 401;",
         "return 403 a b;",
@@ -439,3 +442,35 @@ def test_a_rejected_server_snippet_blocks_what_it_may_hide(snippet: str, blocked
         assert not blocked or "shop/docs" in told(made)["app"]
     older = translated(ingress("other/app", "/"), docs)
     assert answers(older, "/", "/internal/a") == ["app", "app"]
+
+
+DAMAGED_SAMPLES = 200
+ODD_WORDS = (
+    *("''", ";", "{", "}", "(", ")", "$", "${", "$0", "$1", "$9", "$uri", "\\", "*", "%", "?", "#"),
+    *("é", "'a b'", "/" + "a" * 1_100, "//", "/..", "=", "~", "^~", "-1", "http://", "$scheme://"),
+    *("auth_request", "internal", "proxy_pass", "location", "if", "limit_except", "fe80::1%lo"),
+)
+
+
+def test_a_damaged_snippet_is_translated_or_rejected() -> None:
+    chance = random.Random(7)
+    login = "auth_request /l ; location = /l { internal ; proxy_pass http://l.test:81/a ; }"
+    outcomes = set()
+    for _ in range(DAMAGED_SAMPLES):
+        says = {}
+        for kind, text in generated.sample(chance, has_more=True)._asdict().items():
+            words = f"{text} {login if chance.random() < 0.1 else ''}".replace(";", " ;").split()
+            if words:
+                words[chance.randrange(len(words))] = chance.choice([*ODD_WORDS, *words])
+            says[f"{kind}-snippet"] = " ".join(words)
+        made = translated(
+            ingress("app", "/ /a/b", says), ingress("x/web", "/b"), allows_snippets=True
+        )
+        # A route that only the schema refuses would not name its directive.
+        assert all("-snippet" in why or "shop/app" in why for why in made.rejected.values()), (
+            says,
+            made.rejected,
+        )
+        outcomes.add(bool(made.rejected))
+        answers(made, "/", "/a/b", "/b")
+    assert outcomes == {True, False}
