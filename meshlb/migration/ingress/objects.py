@@ -82,7 +82,7 @@ _LOSES_AFFINITY: Final = re.compile(
 )
 """Matches the findings that mean lost stickiness, whose advice gets the prefix `NOT_STICKY`."""
 
-_LOSES_PATH: Final = re.compile(r"get 503$|^needs `use-regex`")
+_LOSES_PATH: Final = re.compile(r"(?:paths|requests|covers) get 503|^needs `use-regex`")
 """Matches the advice for a path that the old controller served, and the new file does not."""
 
 SECRETS_DIRECTORY: Final = PurePath("/etc/meshlb/tls")
@@ -208,7 +208,7 @@ def _advice_prefix(finding: Finding, value: YamlNode) -> str:
 
     `value` is the YAML value that the finding is about.
     """
-    if finding.subject.startswith("path ") and _LOSES_PATH.search(finding.advice):
+    if _LOSES_PATH.search(finding.advice):
         return ROUTE_LOST
     loses_affinity = _LOSES_AFFINITY.search(f"{finding.subject} {value.text} {finding.advice}")
     return NOT_STICKY if loses_affinity else ""

@@ -57,7 +57,7 @@ _TYPE_BY_EXTENSION: Final = {
 }
 """The usual lines of nginx's `mime.types`, which take precedence over `default_type`."""
 
-_NOT_LISTED: Final = "is not supported here; see docs/reference/ingress.md#snippets"
+_NOT_LISTED: Final = 'is not supported here; see "Snippets" in docs/kubernetes.md'
 _SEARCHES_AGAIN: Final = (
     "nginx would apply the rules of the new path, so these requests get 503; redirect instead, or"
     " add `break` in a `configuration-snippet`"

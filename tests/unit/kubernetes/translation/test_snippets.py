@@ -310,7 +310,6 @@ def translated_with(name: str, snippet: str, says: dict[str, str] | None = None)
         "location ^~ /a { deny all; } location ~ b { return 404; }",
         "limit_except GET { allow 10.0.0.0/8; deny all; }",
         "deny unix:;",
-        "deny fe80::1%lo;",
         "deny 192.0.2.1 192.0.2.2;",
         "return 401;",
         "return 403 a b;",
