@@ -10,10 +10,6 @@ RETRIES_ADVICE: Final = (
     "meshlb tries another backend only if the first cannot have begun with the request, and not "
     "after an error or a time-out"
 )
-UNDERSCORES_ADVICE: Final = (
-    "applications now get headers with `_` in their names, which nginx dropped: list in "
-    "`remove_request` those that they trust"
-)
 ACCESS_LOG_ADVICE: Final = "set `access_log` of the listener to log each request"
 LOG_FORMAT_ADVICE: Final = (
     "the lines of an `access_log` are JSON with meshlb's own fields: see `access_log_format`"

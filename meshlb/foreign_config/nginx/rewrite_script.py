@@ -124,7 +124,8 @@ def read_script(server: ServerDraft, scope: Scope, in_block: Condition) -> bool:
         lines = (directive.block or ()) if directive.name == "if" else [directive]
         for line in lines:
             if directive.name == "if" and line.name in (*SCRIPT_DIRECTIVES, "add_header"):
-                for lost_rule in report_left_over(*scope.use(line), scope, server.http.notes):
+                scope.use(line)
+                for lost_rule in report_left_over(line, scope, server.http.notes):
                     server.fail_closed(in_block, lost_rule)
             is_reachable = still_running and any(test)  # `NEVER` is false.
             if not is_reachable and line.name != "set":
