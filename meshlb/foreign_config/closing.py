@@ -18,7 +18,7 @@ from meshlb.foreign_config.draft import (
     Row,
     valid_conditions,
 )
-from meshlb.foreign_config.notes import CLOSED
+from meshlb.foreign_config.notes import CLOSED, OPEN_NOW
 
 _DUMMY_CONDITIONS: Final = ("unless", "also", "not_from")
 """Conditions of a route that may be empty lists, and then restrict nothing."""
@@ -43,8 +43,8 @@ def add_refusals_for_lost_rules(draft: Draft, *, leave_open: bool = False) -> No
             if id(requests.listener) in refusals
         ]
         if (leave_open and not rule.title) or not affected:
-            # `instead` is the advice; `exposes` warns that refused clients may now get through.
-            draft.notes.add(rule.place, rule.what, rule.instead, exposes=bool(affected))
+            is_open = affected and any(listener.is_open for listener in draft.listeners)
+            draft.notes.add(rule.place, rule.what, (OPEN_NOW if is_open else "") + rule.instead)
             continue
         draft.notes.add(
             rule.place, rule.what, rule.instead if rule.title else CLOSED + rule.instead

@@ -93,7 +93,6 @@ class Row:
         place: the line of the old file that it comes from.
         options: its options, with the names of the schema.
         title: a comment, written above the first of consecutive rows that share it.
-        is_open: whether the row is a route that lets clients in; set when the draft is finished.
         position: a route's index in the order in which the reader has added the routes; also set
             when the draft is finished.
         closed_by: if the row is a refusal that stands in for lost access rules, their lines.
@@ -102,7 +101,6 @@ class Row:
     place: SourceLine
     options: Options
     title: str = ""
-    is_open: bool = False
     position: int = 0
     closed_by: list[SourceLine] = field(default_factory=list)
 
@@ -178,7 +176,6 @@ class ListenerDraft:
         main: the route that became the listener's own `pool` option.
         waits_for: what is missing, such as "its certificate", if the listener has to be commented
             out; otherwise empty.
-        is_open: whether it lets any client in; set when the draft is finished.
         closed_by: the lines of the lost access rules for which a listener other than an HTTP one
             refuses everybody.
     """
@@ -192,7 +189,6 @@ class ListenerDraft:
     certificates: list[Row] = field(default_factory=list)
     main: Row | None = None
     waits_for: str = ""
-    is_open: bool = False
     closed_by: list[SourceLine] = field(default_factory=list)
     _certificate_files: set[tuple[str, str]] = field(default_factory=set)
 
@@ -210,6 +206,12 @@ class ListenerDraft:
     def has_target(self) -> bool:
         """Whether the listener's own options say where clients go, so that it needs no route."""
         return bool(self.options.keys() & {"access", "pool", "split", "sni"})
+
+    @property
+    def is_open(self) -> bool:
+        """Whether it is not commented out, and passes any request on or serves files."""
+        serves = any(route.options.keys() & POOL_SPLIT_OR_FILES for route in self.all_routes)
+        return not self.waits_for and (self.has_target or serves)
 
     def raise_idle_timeouts(self, seconds: float, *, only_tunnels: bool = False) -> None:
         """Raise the idle time-outs of connections and tunnels to `seconds`, if they are shorter.
@@ -387,7 +389,6 @@ class Draft:
         self._resolve_h2_conflicts()
         self._limit_proxy_tlvs()
         self._set_udp_health_checks()
-        self._mark_open_routes()
 
     def _move_buffering_to_pools(self, option: str) -> None:
         """Move a buffering option from the routes that set it to their pools.
@@ -411,20 +412,6 @@ class Draft:
             route.options = {key: value for key, value in route.options.items() if key != option}
             if not buffers and pool_names & buffering_pools:
                 route.options[option] = False
-
-    def _mark_open_routes(self) -> None:
-        """Mark the routes and listeners that let clients in.
-
-        A note warns that a lost access rule leaves requests `OPEN NOW` only if a listener does.
-        """
-        for listener in self.listeners:
-            if not listener.waits_for:  # Otherwise it is commented out.
-                routes = listener.all_routes
-                for route in routes:
-                    # These options pass a request on to a backend, or serve files.
-                    route.is_open = bool(route.options.keys() & POOL_SPLIT_OR_FILES)
-                listener.is_open = listener.has_target or any(route.is_open for route in routes)
-        self.notes.admits_clients = any(listener.is_open for listener in self.listeners)
 
     def _drop_invalid_sticky_rules(self, pool: PoolDraft) -> None:
         """Leave out sticky rules whose name is not valid for a cookie, header or parameter."""

@@ -4,14 +4,14 @@ A note is printed as `FILE:LINE: OPTION: ADVICE`. The serious ones also have a l
 
 - `ROUTE LOST`: requests no longer reach their target.
 - `CLOSED NOW`: an access rule is lost, so everybody is refused where it applied.
-- `OPEN NOW`: an access rule is lost, and clients that it refused may get through.
+- `OPEN NOW`: an access rule is lost, and `--leave-open` lets its clients through.
 - `NOT STICKY`: session affinity is lost.
 
 Every note makes `meshlb import --strict` fail, unless its advice ends with `HARMLESS`.
 """
 
 import re
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import field
 from typing import Final, Protocol
 
@@ -24,8 +24,8 @@ ADVICE_SHOWN_MAX: Final = 400
 FILE_SHOWN_MAX: Final = 4_096
 """The most line numbers, options, and characters of the advice and the file name in one note."""
 
-_OPEN_NOW: Final = "OPEN NOW: "
-"""The label of a note on a lost access rule whose requests are now let through."""
+OPEN_NOW: Final = "OPEN NOW: "
+"""The prefix of the advice for a lost access rule that stays open; only `closing` uses it."""
 
 CLOSED: Final = "CLOSED NOW: "
 """The prefix of the advice for a lost access rule whose requests are now all refused."""
@@ -39,7 +39,7 @@ ROUTE_LOST: Final = "ROUTE LOST: "
 HARMLESS: Final = " (harmless)"
 """The suffix of the advice for a line without which clients are served as before, such as a log."""
 
-_LABELS: Final = (ROUTE_LOST, CLOSED, NOT_STICKY, _OPEN_NOW)
+_LABELS: Final = (ROUTE_LOST, CLOSED, NOT_STICKY, OPEN_NOW)
 """The labels, in the order in which their notes are printed."""
 
 _AFFINITY_OPTIONS: Final = re.compile(
@@ -48,9 +48,6 @@ _AFFINITY_OPTIONS: Final = re.compile(
     r"|persistence_(?:granularity|engine)|carp|(?:source|user)hash)(?![\w-])"  # keepalived, Squid
 )
 """Matches the options for session affinity that meshlb lacks; their notes get `NOT_STICKY`."""
-
-Exposes = bool | Callable[[], bool]
-"""Whether a lost option leaves requests unprotected, or a function that can tell this later."""
 
 
 class SourceText(Protocol):
@@ -75,36 +72,28 @@ class Note:
 
 @dataclass(slots=True)
 class Notes:
-    """All notes of one import. Options with the same advice share a note.
+    """All notes of one import. Options with the same advice share a note."""
 
-    Attributes:
-        admits_clients: whether the finished file admits any client; if not, no note says
-            `OPEN NOW`.
-    """
-
-    admits_clients: bool = True
-    _added: dict[tuple[SourceLine, str, str, Exposes], None] = field(default_factory=dict)
+    _added: dict[tuple[SourceLine, str, str], None] = field(default_factory=dict)
     """The arguments of each call of `add`, as an ordered set."""
 
-    def add(self, place: SourceLine, what: str, instead: str, *, exposes: Exposes = False) -> None:
+    def add(self, place: SourceLine, what: str, instead: str) -> None:
         """Add a note that an option of the imported file was not converted.
 
         Args:
             place: the position of the option in that file.
             what: the option, as it is written there.
             instead: what to do, or why nothing needs to be done.
-            exposes: whether the old proxy used the option to refuse requests that meshlb lets
-                through; or a function that returns this once the new file is complete.
         """
-        if _AFFINITY_OPTIONS.match(what) and not instead.startswith((CLOSED, ROUTE_LOST)):
+        if _AFFINITY_OPTIONS.match(what) and not instead.startswith((CLOSED, OPEN_NOW, ROUTE_LOST)):
             instead = NOT_STICKY + instead.removeprefix(NOT_STICKY)
         what = printable(what)
         instead = printable(instead, ADVICE_SHOWN_MAX)
-        self._added.setdefault((place, what, instead, exposes))
+        self._added.setdefault((place, what, instead))
 
-    def add_for_line(self, line: SourceText, advice: str, *, exposes: Exposes = False) -> None:
+    def add_for_line(self, line: SourceText, advice: str) -> None:
         """Add a note on a whole line or directive; see `add`."""
-        self.add(line.place, line.text, advice, exposes=exposes)
+        self.add(line.place, line.text, advice)
 
     def add_not_sticky(self, line: SourceText, advice: str) -> None:
         """Add a `NOT STICKY` note: the session affinity of this line is lost."""
@@ -127,13 +116,11 @@ class Notes:
 
     def warnings(self) -> Iterator[str]:
         """Yield the notes on lost access rules, which say `CLOSED NOW` or `OPEN NOW`."""
-        return (line for line in self.lines() if CLOSED in line or _OPEN_NOW in line)
+        return (line for line in self.lines() if CLOSED in line or OPEN_NOW in line)
 
-    def each(self) -> Iterator[tuple[SourceLine, str, bool]]:
-        """Yield the position and the text of each note, and whether it is `OPEN NOW`."""
-        for source_line, option, advice, exposes in self._added:
-            is_exposed = self.admits_clients and (exposes() if callable(exposes) else exposes)
-            yield source_line, f"{option}: {advice}", is_exposed
+    def each(self) -> Iterator[tuple[SourceLine, str]]:
+        """Yield the position and the text of each note."""
+        return ((place, f"{option}: {advice}") for place, option, advice in self._added)
 
     def __len__(self) -> int:
         return len(self._added)
@@ -145,14 +132,10 @@ class Notes:
         with a label also has its option, so that different options are not merged.
         """
         groups: dict[tuple[str, ...], Note] = {}
-        for source_line, option, advice, exposes in self._added:
-            is_exposed = self.admits_clients and (exposes() if callable(exposes) else exposes)
-            if is_exposed:
-                key: tuple[str, ...] = (_OPEN_NOW, source_line.file, advice, option)
-            else:
-                key = ("", source_line.file, advice)
+        for source_line, option, advice in self._added:
+            key: tuple[str, ...] = ("", source_line.file, advice)
             for label in _LABELS:
-                if advice.startswith(label) and not is_exposed:
+                if advice.startswith(label):
                     key = (label, source_line.file, advice.removeprefix(label), option)
             note = groups.setdefault(key, Note())
             note.lines.setdefault(source_line.line)

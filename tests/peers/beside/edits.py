@@ -162,7 +162,7 @@ class EditComparison(Comparison):
         if imported is None:  # Shrinking has removed the last location.
             assert "proxy_pass" not in self.dialect.text(sample.lines)
             return None
-        notes = tuple(text for _, text, _ in imported.notes.each() if not _is_irrelevant(text))
+        notes = tuple(text for _, text in imported.notes.each() if not _is_irrelevant(text))
         noted = "\n".join(notes).lower()
         text = self.dialect.text(sample.lines)
         self.counts.update(configurations=1, noted=bool(notes))

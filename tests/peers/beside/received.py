@@ -90,7 +90,7 @@ def haproxy_file(chance: random.Random) -> str:
         lines += [r'tcp-check send "PING /a b\r\n\r\n"', "tcp-check expect string OK"]
     elif "HTTP/" not in lines[0] and (words := _some(chance, SEND_WORDS, 3)):
         lines.append(f"http-check send {words}")
-    lines.append(f"default-server inter 500ms {_some(chance, SERVER_WORDS, 1)}")
+    lines.append(f"default-server inter 1m {_some(chance, SERVER_WORDS, 1)}")
     path = chance.choice(("", "", "/path"))
     lines.append(f"server s %host%:%traffic%{path} check {_some(chance, SERVER_WORDS, 3)}")
     if chance.random() < 0.25:
@@ -304,7 +304,8 @@ class ReceivedComparison:
     def _old_proxy(self, texts: dict[int, str]) -> Backend:
         last_port = [*texts][-1]
         if self._kind is SourceKind.HAPROXY:
-            settings = "  ssl-server-verify none\n"
+            # The interval also limits a handshake, so it is long; the first checks start at once.
+            settings = "  ssl-server-verify none\n  max-spread-checks 100ms\n"
             return HAProxyAccess().start([settings, *texts.values()], last_port, self._folder)
         (config := self._folder / "squid.conf").write_text("".join(texts.values()) + SQUID_SETTINGS)
         command = [tool("squid"), "-N", "-n", f"beside{last_port}", "-f", str(config)]

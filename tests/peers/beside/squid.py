@@ -165,7 +165,7 @@ def compare(folder: Path) -> Counter[str]:
             results["OPEN"] += 1
             if results["OPEN"] <= 3:
                 print(f"Squid answers {old} to {request}")
-    noted = {place.line for place, _, _ in new.notes.each()}
+    noted = {place.line for place, _ in new.notes.each()}
     for number, line in enumerate(text.split("\n"), start=1):
         if re.match(r"(?!auth_param|include)\w", line) and not (
             KEPT.match(line) or number in noted

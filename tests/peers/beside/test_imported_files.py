@@ -105,7 +105,8 @@ def test_a_probe_with_tls_where_haproxy_had_none_is_found(tmp_path: Path) -> Non
     )
     sample = (
         "listen web\n mode http\n bind 127.0.0.1:%port%\n option httpchk\n"
-        " http-check connect port %health%\n server s %host%:%traffic% ssl verify none check\n"
+        " http-check connect port %health%\n"
+        " server s %host%:%traffic% ssl verify none check inter 1m\n"
     )
     (found,) = comparison.differences([sample])
     assert "('tls', 'yes')" in found.partition("now:")[2]

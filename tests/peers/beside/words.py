@@ -125,7 +125,7 @@ class Judge:
             except UnreadableError as error:
                 self._imports[mutation] = str(error), {0}
             else:
-                notes = [(place.line, text) for place, text, _ in new.notes.each()]
+                notes = [(place.line, text) for place, text in new.notes.each()]
                 result = new.text, new.files, new.defaults, notes
                 self._imports[mutation] = result, {line for line, _ in notes}
         return self._imports[mutation]

@@ -230,7 +230,7 @@ def test_addresses_and_checks_that_are_not_carried_over_are_noted(noted: str) ->
 )
 def test_a_sorry_server_that_gets_the_check_of_the_others_is_noted(check: str, count: int) -> None:
     notes = read(VIRTUAL_SERVER % ("sorry_server 10.0.1.9 80", check)).notes
-    assert sum("check of the other servers" in text for _, text, _ in notes.each()) == count
+    assert sum("check of the other servers" in text for _, text in notes.each()) == count
 
 
 @pytest.mark.parametrize(

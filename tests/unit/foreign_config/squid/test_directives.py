@@ -11,7 +11,7 @@ def test_notes_name_other_directives_and_no_password():
         f"{PORT}cachemgr_passwd sesame all\ncache_peer a parent 1 0 login=a:sesame\nnovelty on\n"
         f"auth_param basic program /ldap -w sesame\nurl_rewrite_program /guard{ALLOW}"
     )
-    assert {place.line for place, _, _ in found.notes.each()} == {2, 3, 4, 5, 6}
+    assert {place.line for place, _ in found.notes.each()} == {2, 3, 4, 5, 6}
     assert "sesame" not in found.text + "".join(found.notes.lines())
     assert "CLOSED NOW: url_rewrite_program" in found.text
 

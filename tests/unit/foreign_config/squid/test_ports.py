@@ -8,7 +8,7 @@ def test_only_a_port_of_a_forward_proxy_that_allows_something_becomes_a_listener
     others = "http_port 3129\nhttp_port 80 accel\n"
     found = imported(f"{PORT}{others}acl a myport 3128 80\nhttp_access allow a")
     assert listener_of(found)["bind"] == "0.0.0.0:3128"
-    assert {place.line for place, _, _ in found.notes.each()} == {2, 3}
+    assert {place.line for place, _ in found.notes.each()} == {2, 3}
 
 
 def test_a_proxy_header_that_anybody_may_send_closes_the_port():
