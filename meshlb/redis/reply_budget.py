@@ -20,7 +20,7 @@ import trio
 
 from meshlb.core.consensus.value import is_client_waiting
 from meshlb.errors import RedisLimit, ValuesError
-from meshlb.redis.protocol.replies import ErrorReply, LongReply, Reply, reply_sizes
+from meshlb.redis.protocol.replies import ErrorReply, LongReply, Reply, reply_sizes, size_if_simple
 from meshlb.redis.time_slices import TaskPace
 
 REPLY_BYTES_MAX: Final = 128 * 1024 * 1024
@@ -113,8 +113,17 @@ class ReplyCounter:
 
     def add(self, reply: Reply) -> None:
         """Count `reply` at once."""
-        for size_bytes in reply_sizes(reply):
-            self.add_bytes(size_bytes)
+        if not self.add_if_simple(reply):
+            for size_bytes in reply_sizes(reply):
+                self.add_bytes(size_bytes)
+
+    def add_if_simple(self, reply: Reply) -> bool:
+        """Count `reply` if that is quick, and return whether it was; this is only a shortcut."""
+        size_bytes = size_if_simple(reply)
+        if size_bytes is None or size_bytes > self._bytes_left:
+            return False
+        self._bytes_left -= size_bytes
+        return True
 
     def add_in_steps(self, reply: Reply) -> Generator[None]:
         """Count `reply`, and yield where other tasks may run."""
@@ -124,7 +133,8 @@ class ReplyCounter:
 
     async def add_in_slices(self, reply: Reply, pace: TaskPace) -> None:
         """Count `reply`, and let other tasks run whenever the time slice of `pace` is used up."""
-        for _ in self.add_in_steps(reply):
+        for size_bytes in reply_sizes(reply):
+            self.add_bytes(size_bytes)
             await pace.yield_if_due()
 
 
@@ -234,13 +244,14 @@ class ReplyBudget:
 class ReplyAccount:
     """The part of the node's budget that one client's running command uses."""
 
-    __slots__ = ("_budget", "_is_exempt", "_share", "_size_bytes", "_turn_in")
+    __slots__ = ("_budget", "_counted_bytes", "_is_exempt", "_share", "_size_bytes", "_turn_in")
 
     def __init__(self, budget: ReplyBudget) -> None:
         self._budget = budget
         self._size_bytes = 0
+        self._counted_bytes = 0
+        """How much of that is counted in `_share`: all, or nothing for a small reply."""
         self._share = budget.ordinary
-        """The share in which `_size_bytes` are counted."""
         self._turn_in: Share | None = None
         """The share whose `turn` the command has."""
         self._is_exempt = False
@@ -251,11 +262,14 @@ class ReplyAccount:
         Raises:
             NoRoomError: the command has to wait for its turn.
         """
-        self._share.size_bytes -= self._size_bytes
         self._size_bytes += size_bytes
+        if self._size_bytes <= SMALL_REPLY_BYTES:
+            return
+        self._share.size_bytes -= self._counted_bytes
         share = self._share = self._budget.share_for(self._size_bytes)
-        share.size_bytes += self._size_bytes
-        if self._size_bytes <= SMALL_REPLY_BYTES or self._is_exempt:
+        self._counted_bytes = self._size_bytes
+        share.size_bytes += self._counted_bytes
+        if self._is_exempt:
             return
         # A large reply is ordinary at first, so its turn holds for both shares.
         if share.is_used_up and self._turn_in not in (share, self._budget.large):
@@ -263,8 +277,8 @@ class ReplyAccount:
 
     def release(self) -> None:
         """Give all back, because the reply is queued, or the command blocks or has failed."""
-        self._share.size_bytes -= self._size_bytes
-        self._size_bytes = 0
+        self._share.size_bytes -= self._counted_bytes
+        self._size_bytes = self._counted_bytes = 0
         if self._turn_in is not None:
             self._turn_in.turn.release()
             self._turn_in = None

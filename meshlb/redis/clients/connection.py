@@ -899,7 +899,9 @@ class Connection:
         async def send_replies(replies: Sequence[Reply]) -> None:
             for reply in replies:
                 self.client.count_refusal(reply)
-                self._outbox.queue_reply(await encode_reply(reply, self.client.dialect))
+                dialect = self.client.dialect
+                encoded = encode_if_short(reply, dialect) or await encode_reply(reply, dialect)
+                self._outbox.queue_reply(encoded)
             await self._after_reply()
 
         assert self.client.keyspace is not None

@@ -59,7 +59,7 @@ from meshlb.redis.keys.list_items import ItemMove, ItemParts, ListItems
 from meshlb.redis.keys.parts import Parts, StoredParts, new_part_name
 from meshlb.redis.keys.scores import Ranking
 from meshlb.redis.keys.stream import ChunkList, EntryStream, NewChunks
-from meshlb.redis.protocol.replies import OK, Reply, reply_sizes
+from meshlb.redis.protocol.replies import Reply, reply_sizes, size_if_simple
 from meshlb.redis.reply_budget import ReplyAccount, ReplyRefusedError
 from meshlb.redis.time_slices import TIME_SLICE_S_MAX, ExternalWait, TaskPace, run_in_time_slices
 from meshlb.redis.transactions.queue import TransactionQueue
@@ -290,11 +290,10 @@ class ChangeAttempt:
         if current is not None and current.expires_at_ms:
             now_ms = self._time_before(current.expires_at_ms)
         outcome = yield from steps_of(self._change, document, now_ms, self._parts.clock_ms)
-        reply = outcome.reply
-        if type(reply) is bytes:
-            self._account.charge(len(reply))
-        elif not (reply is OK or reply is None or type(reply) is int):
-            yield from self._charge(reply)
+        if (reply_bytes := size_if_simple(outcome.reply)) is None:
+            yield from self._charge(outcome.reply)
+        else:
+            self._account.charge(reply_bytes)
         new_document = outcome.document
         if new_document is document:  # The command has only read the key.
             return _ChangeResult(current, current, outcome)

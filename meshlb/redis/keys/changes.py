@@ -18,7 +18,7 @@ from meshlb.redis.keys.document import Content, Document, HashFields, SetMembers
 from meshlb.redis.keys.elements import Elements, MissingError
 from meshlb.redis.keys.list_items import ListItems
 from meshlb.redis.keys.scores import Scores
-from meshlb.redis.protocol.replies import ErrorReply, Reply, reply_size_bytes
+from meshlb.redis.protocol.replies import OK, ErrorReply, Reply, reply_size_bytes
 from meshlb.redis.pubsub.payloads import Publication
 from meshlb.redis.reply_budget import ReplyCounter
 from meshlb.redis.scripts.limits import OUTPUT_BYTES_MAX
@@ -291,7 +291,8 @@ class CombinedChange(SteppedChange):
         Raises:
             ReplyTooLargeError: the replies are too large together.
         """
-        counter = ReplyCounter(is_pipeline=self._is_pipeline)
+        # A single reply is limited where it is computed, or together with those of other keys.
+        counter = ReplyCounter(is_pipeline=self._is_pipeline) if len(self._changes) > 1 else None
         replies: list[Reply] = []
         events: list[str | Publication] = []
         output_bytes = 0
@@ -318,7 +319,10 @@ class CombinedChange(SteppedChange):
                 document = None
             replies.append(outcome.reply)
             events += outcome.events
-            yield from counter.add_in_steps(outcome.reply)
+            is_tiny = outcome.reply is OK or type(outcome.reply) is int
+            if not (is_tiny or counter is None or counter.add_if_simple(outcome.reply)):
+                yield from counter.add_in_steps(outcome.reply)
+            yield None
         return KeyOutcome(document, replies, events)
 
 

@@ -419,7 +419,9 @@ class Keyspace:
             replies = []
             for step in plan.steps:
                 replies.append(await self.change(*step))
-                await counter.add_in_slices(replies[-1], pace)
+                if not counter.add_if_simple(replies[-1]):
+                    await counter.add_in_slices(replies[-1], pace)
+                await pace.yield_if_due()
         return plan.combine_replies(replies)
 
     async def version_of(self, key: bytes) -> KeyVersion:

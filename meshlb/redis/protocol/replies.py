@@ -1,7 +1,7 @@
 """The replies of commands as Python values, and their encoding in RESP2 and RESP3."""
 
-from collections.abc import Collection, Iterator, Mapping, Sequence
-from itertools import chain, islice
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from itertools import batched, chain, islice
 from typing import Any, Final, NamedTuple, Self
 
 from meshlb.errors import RedisLimit
@@ -123,14 +123,27 @@ def reply_size_bytes(reply: Reply) -> int:
     return sum(reply_sizes(reply))
 
 
-def reply_sizes(reply: Reply) -> Iterator[int]:
-    """Yield numbers that add up to `reply_size_bytes`, each of which is quick to compute."""
+def reply_sizes(reply: Reply) -> Iterable[int]:
+    """Return numbers that add up to `reply_size_bytes`, each of which is quick to compute."""
+    size_bytes = size_if_simple(reply)
+    return _sizes_of(iter((reply,))) if size_bytes is None else (size_bytes,)
+
+
+def size_if_simple(reply: Reply) -> int | None:
+    """Return `reply_size_bytes` for a usual value or a short list of such; otherwise None."""
     if type(reply) is bytes:
-        yield VALUE_OVERHEAD_BYTES + len(reply)
-    elif type(reply) is int or reply is None or reply is OK:
-        yield VALUE_OVERHEAD_BYTES
-    else:
-        yield from _sizes_of(iter((reply,)))
+        return VALUE_OVERHEAD_BYTES + len(reply)
+    if reply is OK or reply is None or type(reply) is int:
+        return VALUE_OVERHEAD_BYTES
+    if type(reply) is not list or len(reply) > STEPS_PER_SLICE:
+        return None
+    size_bytes = VALUE_OVERHEAD_BYTES * (1 + len(reply))
+    for item in reply:
+        if type(item) is bytes:
+            size_bytes += len(item)
+        elif not (item is OK or item is None or type(item) is int):
+            return None
+    return size_bytes
 
 
 def _sizes_of(values: Iterator[Any]) -> Iterator[int]:
@@ -229,24 +242,27 @@ def _encoded_parts(reply: Reply, dialect: ReplyDialect) -> Iterator[bytes]:
             yield from _encoded_map_parts(reply.items(), dialect)
         case ByKeyReply() if dialect is not RESP2:
             yield from _encoded_map_parts(reply, dialect)
-        case MapReply() if dialect is RESP2:  # Flatten the pairs.
-            yield from _encoded_parts([item for pair in reply for item in pair], dialect)
+        case MapReply() if dialect is RESP2:  # A map of RESP2 is a flat array.
+            yield from _encoded_map_parts(reply, dialect)
         case _:  # Any other sequence is an array (`*`), or a set (`~`) in RESP3.
             type_byte = b"~" if isinstance(reply, SetReply) and dialect is not RESP2 else b"*"
             yield b"%b%d\r\n" % (type_byte, len(reply))
             for batch in in_batches(reply):
-                strings = [item for item in batch if type(item) is bytes]
-                if len(strings) == len(batch) and sum(map(len, strings)) <= PIECE_BYTES:
-                    yield b"".join(map(resp.bulk, strings))
-                else:
-                    for item in batch:
-                        yield from _encoded_parts(item, dialect)
+                yield from _encoded_items(batch, dialect)
+
+
+def _encoded_items(batch: Sequence[Any], dialect: ReplyDialect) -> Iterator[bytes]:
+    """Yield the encoded replies in `batch`; as one piece if all are short strings."""
+    if {*map(type, batch)} == {bytes} and sum(map(len, batch)) <= PIECE_BYTES:
+        yield b"".join(map(resp.bulk, batch))
+    else:
+        for item in batch:
+            yield from _encoded_parts(item, dialect)
 
 
 def _encoded_map_parts(
     pairs: Collection[tuple[bytes, Reply]], dialect: ReplyDialect
 ) -> Iterator[bytes]:
     yield dialect.map_header(len(pairs))
-    for key, value in pairs:
-        yield resp.bulk(key)
-        yield from _encoded_parts(value, dialect)
+    for batch in batched(chain.from_iterable(pairs), STEPS_PER_SLICE, strict=False):
+        yield from _encoded_items(batch, dialect)
