@@ -10,7 +10,7 @@ before the messages that it sends later.
 import time
 from abc import ABC, abstractmethod
 from collections import deque
-from collections.abc import Awaitable, Callable, Collection, Generator, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Collection, Generator, Iterable, Iterator, Sequence
 from typing import Final
 
 import trio
@@ -216,3 +216,21 @@ def in_batches[T](items: Sequence[T]) -> Iterator[Sequence[T]]:
     """Yield `items` in batches, each small enough to be processed in one time slice."""
     for start in range(0, len(items), STEPS_PER_SLICE):
         yield items[start : start + STEPS_PER_SLICE]
+
+
+def in_batches_by_size[T](
+    items: Iterable[T], size_of: Callable[[T], int], size_max: int
+) -> Iterator[list[T]]:
+    """Yield `items` in batches of at most `size_max`; a larger item is a batch of its own."""
+    batch: list[T] = []
+    batch_size = 0
+    for item in items:
+        size = size_of(item)
+        if batch and batch_size + size > size_max:
+            yield batch
+            batch = []
+            batch_size = 0
+        batch.append(item)
+        batch_size += size
+    if batch:
+        yield batch

@@ -24,7 +24,8 @@ from meshlb.redis.protocol.replies import NULL_ARRAY, OK, Reply
 from meshlb.redis.protocol.resp import Request
 from meshlb.redis.reply_budget import NO_ROOM, NoRoomError
 from meshlb.redis.time_slices import for_each_concurrently
-from meshlb.redis.transactions.snapshot import CHANGED, CONCURRENT_READS_MAX
+from meshlb.redis.transactions.multi_key_commit import CONCURRENT_READS_MAX
+from meshlb.redis.transactions.snapshot import CHANGED
 from meshlb.redis.transactions.transaction import WATCHED_MAX, Transaction, WatchedKeys
 
 CHECK_MISSING_EVERY_S: Final = FORGET_AFTER_S / 3

@@ -20,7 +20,7 @@ from __future__ import annotations  # Inner functions would otherwise evaluate t
 import os
 import random
 from collections import deque
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import field
 from functools import partial
@@ -52,7 +52,7 @@ from meshlb.records import dataclass
 from meshlb.redis.keys.document import largest_element_bytes
 from meshlb.redis.keys.removal import delete_soon
 from meshlb.redis.keys.value_layer import ValueLayer
-from meshlb.redis.time_slices import for_each_concurrently
+from meshlb.redis.time_slices import for_each_concurrently, in_batches_by_size
 from meshlb.wire.values import is_past
 
 INTENT_VERSION: Final = 16
@@ -90,6 +90,15 @@ BATCH_MAX: Final = 512
 
 Other requests wait for some hundredths of a second meanwhile.
 """
+
+CONCURRENT_READS_MAX: Final = 128
+"""The most values of one command or transaction that are read concurrently."""
+
+READ_BYTES_MAX: Final = 8 * 1024 * 1024
+"""The most bytes in those values. Consensus loads them from the disk without a pause."""
+
+READ_OVERHEAD_BYTES: Final = 4 * 1024
+"""The size that is counted for each value in addition, as looking up a small one takes time too."""
 
 IN_FLIGHT_MAX: Final = 8_192
 """The most values that a node's commits change at once; each commit may always change one.
@@ -427,6 +436,19 @@ class Commits(ValueLayer[SharedValues]):
 
     # Several values ----------------------------------------------------------------------
 
+    async def fetch_all(
+        self,
+        keys: Collection[bytes],
+        on_fetched: Callable[[bytes, VersionedAnswer[Value | None]], None],
+    ) -> None:
+        """Fetch `keys`, several at a time, until all are done or `on_fetched` raises an error."""
+
+        async def fetch_one(key: bytes) -> None:
+            on_fetched(key, await self.fetch(key))
+
+        for batch in _in_read_batches(keys, lambda key: next(iter(self._values.peek(key)), None)):
+            await for_each_concurrently(batch, fetch_one, at_a_time=CONCURRENT_READS_MAX)
+
     async def changed_keys(self, read_set: _ReadSet) -> list[bytes]:
         """Return the keys that have changed, or got a write intent, since `fetch` read them."""
 
@@ -440,9 +462,12 @@ class Commits(ValueLayer[SharedValues]):
             # A value that has expired may still have its version.
             self._values.change_soon(key, lambda it: (it, it == value), on_answer, since=version)
 
-        answers = await self._run_all([partial(check, key) for key in read_set])
-        assert answers is not None, "no answer is a conflict"
-        return [key for key in answers if key is not None]
+        changed: list[bytes] = []
+        for batch in _in_read_batches(read_set, lambda key: read_set[key].answer):
+            answers = await self._run_all([partial(check, key) for key in batch])
+            assert answers is not None, "no answer is a conflict"
+            changed += [key for key in answers if key is not None]
+        return changed
 
     async def lock_and_read(
         self, commit_id: bytes, keys: Iterable[bytes], *, as_deletions: bool = False
@@ -740,8 +765,10 @@ class Commits(ValueLayer[SharedValues]):
             change = _CommitChange(swap, partial(adds_no_data, key))
             self._values.change_soon(key, change, on_done, since=version)
 
-        calls = [partial(put, key, value) for key, value in values.items()]
-        return await self._run_all(calls) is not None
+        for batch in _in_read_batches(values, lambda key: read_set[key].answer):
+            if await self._run_all([partial(put, key, values[key]) for key in batch]) is None:
+                return False
+        return True
 
     async def _are_unchanged(
         self, commit_id: bytes, keys: Sequence[bytes], read_set: _ReadSet
@@ -820,6 +847,20 @@ def client_value_bytes(stored: Value) -> int:
     How many elements share a stored value, or whether that is a write intent, is not up to clients.
     """
     return max(map(largest_element_bytes, _possible_values([stored])), default=0)
+
+
+def _in_read_batches(
+    keys: Collection[bytes], probable_value: Callable[[bytes], Value | None]
+) -> Iterable[Collection[bytes]]:
+    """Return `keys` in batches whose values have at most about `READ_BYTES_MAX`."""
+    if len(keys) * VALUE_BYTES_MAX <= 2 * READ_BYTES_MAX:  # A few keys are not worth a look.
+        return [keys]
+
+    def size_of(key: bytes) -> int:
+        value = probable_value(key)
+        return READ_OVERHEAD_BYTES + (0 if value is None else len(value.data))
+
+    return in_batches_by_size(keys, size_of, READ_BYTES_MAX)
 
 
 def _read(current: Value | None) -> tuple[Value | None, Value | None]:

@@ -15,10 +15,9 @@ from typing import Final
 
 from meshlb.core.consensus.value import Value, VersionedAnswer
 from meshlb.errors import RedisLimit, ValuesError
-from meshlb.redis.time_slices import for_each_concurrently
+from meshlb.redis.time_slices import in_batches_by_size
 from meshlb.redis.transactions.multi_key_commit import Commits
 from meshlb.redis.transactions.queue import TransactionQueue
-from meshlb.redis.transactions.snapshot import CONCURRENT_READS_MAX
 
 BATCH_KEYS_MAX: Final = 10_000
 """The most keys of a command that are read or deleted atomically; more are taken in batches.
@@ -98,15 +97,7 @@ def are_too_large_to_lock(keys: Iterable[bytes], sizes: Mapping[bytes, int]) -> 
 
 def _divide_by_size(keys: Sequence[bytes], sizes: Mapping[bytes, int]) -> list[Sequence[bytes]]:
     """Return `keys` in batches within `UNDIVIDED_BYTES_MAX`, so that large values need no lock."""
-    batches: list[Sequence[bytes]] = []
-    start = batch_bytes = 0
-    for index, key in enumerate(keys):
-        size_bytes = sizes.get(key, 0)
-        if index > start and batch_bytes + size_bytes > UNDIVIDED_BYTES_MAX:
-            batches.append(keys[start:index])
-            start, batch_bytes = index, 0
-        batch_bytes += size_bytes
-    return [*batches, keys[start:]]
+    return [*in_batches_by_size(keys, lambda key: sizes.get(key, 0), UNDIVIDED_BYTES_MAX)]
 
 
 async def read_at_one_moment(
@@ -144,12 +135,12 @@ class BatchReader:
         """The keys that have failed the latest check."""
 
     async def _fetch(self, keys: Collection[bytes]) -> None:
-        async def fetch_one(key: bytes) -> None:
-            fetched = self._fetched[key] = await self._commits.fetch(key)
+        def on_fetched(key: bytes, fetched: VersionedAnswer[Value | None]) -> None:
+            self._fetched[key] = fetched
             if fetched.answer is not None:
                 self._count_value(key, fetched.answer)
 
-        await for_each_concurrently(keys, fetch_one, at_a_time=CONCURRENT_READS_MAX)
+        await self._commits.fetch_all(keys, on_fetched)
 
     def _fetched_values(self) -> ValuesByKey:
         return {key: value for key, (value, _) in self._fetched.items()}

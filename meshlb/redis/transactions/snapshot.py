@@ -35,16 +35,12 @@ from meshlb.redis.protocol.replies import Reply, reply_size_bytes
 from meshlb.redis.pubsub.payloads import Publication
 from meshlb.redis.reply_budget import ReplyAccount
 from meshlb.redis.scripts.limits import OUTPUT_BYTES_MAX
-from meshlb.redis.time_slices import for_each_concurrently
 from meshlb.redis.transactions.multi_key_commit import (
     INTENT_VALUES_BYTES,
     RENEW_EVERY_S,
     RENEWALS_MAX,
     Commits,
 )
-
-CONCURRENT_READS_MAX: Final = 128
-"""The most values of one transaction that are read concurrently."""
 
 HELD_LOCKS_MAX: Final = 16
 """The most keys that a slow transaction locks early, and keeps locked for as long as it runs.
@@ -371,13 +367,13 @@ class TransactionSnapshot(ValueLayer[Commits]):
     async def read(self, keys: Iterable[bytes]) -> None:
         """Read those of `keys` that the transaction has not read yet, several at a time."""
 
-        async def read_one(key: bytes) -> None:
-            self.read_set[key] = await self._values.fetch(key)
-            self._account.charge(_size_of(self.read_set[key].answer))
+        def on_fetched(key: bytes, fetched: VersionedAnswer[Value | None]) -> None:
+            self.read_set[key] = fetched
+            self._account.charge(_size_of(fetched.answer))
 
         unread_keys = [key for key in dict.fromkeys(keys) if key not in self.read_set]
         with nullcontext() if self._renewal is None else self._renewal.paused():
-            await for_each_concurrently(unread_keys, read_one, at_a_time=CONCURRENT_READS_MAX)
+            await self._values.fetch_all(unread_keys, on_fetched)
 
     def version_of(self, key: bytes) -> KeyVersion:
         """Return the version that a key had when the transaction read it."""

@@ -262,3 +262,13 @@ async def test_only_keys_with_a_value_are_listed_after_a_commit_was_abandoned(
     assert await client.ask("DBSIZE") == b":1\r\n"
     if decision is None:
         assert DECISION_PREFIX + commit_id not in values.stored, "a listing has aborted the commit"
+
+
+async def test_large_values_are_checked_a_few_at_a_time() -> None:
+    values = Counting()
+    client = RedisClient(values)
+    keys = [f"page{number}" for number in range(40)]
+    for key in keys:
+        await client.ask("SET", key, bytes(1_000_000))
+    assert await client.ask("EXISTS", *keys) == b":40\r\n"
+    assert 1 < values.most <= commits.READ_BYTES_MAX // 1_000_000
