@@ -209,7 +209,10 @@ async def for_each_concurrently[T](
         for _ in range(min(at_a_time, len(items))):
             nursery.start_soon(run_worker)
     if errors:
-        raise errors[0]
+        # An error that this frame still refers to would form a cycle with its traceback, and keep
+        # all that the callers have loaded in memory until the next garbage collection.
+        del errors[1:]
+        raise errors.pop()
 
 
 def in_batches[T](items: Sequence[T]) -> Iterator[Sequence[T]]:

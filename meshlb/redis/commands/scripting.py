@@ -77,6 +77,12 @@ is charged with the elements that it returns.
 SCRIPT_RUNS_MAX: Final = 64
 """The most runs of a multi-key script, which restarts whenever it needs data that is not loaded."""
 
+GUESSED_BYTES_MAX: Final = 4 * 1024 * 1024
+"""The size of the values that one run of a script gets as guesses; further keys count as missing.
+
+Guesses are loaded without a pause, and are held in addition to the values that are read later.
+"""
+
 PART_MISSES_MAX: Final = 2
 """How often a multi-key script restarts to load some parts of a key, before all are loaded."""
 
@@ -397,6 +403,7 @@ class _ScriptEffects:
         self._clock_ms = clock_ms
         self._guess = guess
         self.guessed: dict[bytes, Value | None] = {}
+        self._guessed_bytes = 0
         self._documents = {key: _copy_document(document) for key, document in documents.items()}
         self._original_documents = dict(self._documents)
         self._elements_used = 0
@@ -445,7 +452,10 @@ class _ScriptEffects:
     def _add_guessed_key(self, key: bytes) -> None:
         if self._guess is None:
             raise _UnreadError
-        self.guessed[key], document = self._guess(key)
+        may_guess = self._guessed_bytes <= GUESSED_BYTES_MAX
+        value, document = self._guess(key) if may_guess else (None, None)
+        self._guessed_bytes += 0 if value is None else len(value.data)
+        self.guessed[key] = value
         self._documents[key] = self._original_documents[key] = document
 
     def _apply_all_steps(self, plan: CommandPlan) -> Reply:

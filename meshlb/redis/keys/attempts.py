@@ -15,7 +15,7 @@ waits for a Lua script, or splits a large value into parts.
 
 import math
 import time
-from collections.abc import Callable, Generator, Sequence
+from collections.abc import Callable, Generator, Mapping, Sequence
 from contextlib import ExitStack
 from functools import partial
 from itertools import islice
@@ -57,7 +57,6 @@ from meshlb.redis.keys.elements import (
 )
 from meshlb.redis.keys.list_items import ItemMove, ItemParts, ListItems
 from meshlb.redis.keys.parts import Parts, StoredParts, new_part_name
-from meshlb.redis.keys.scores import Ranking
 from meshlb.redis.keys.stream import ChunkList, EntryStream, NewChunks
 from meshlb.redis.protocol.replies import Reply, reply_sizes, size_if_simple
 from meshlb.redis.reply_budget import ReplyAccount, ReplyRefusedError
@@ -277,8 +276,9 @@ class ChangeAttempt:
             # task.
             document = decode(
                 current,
-                self._find_part,
-                self._find_ranking,
+                # A method of this attempt would form a cycle with its result, which may be large.
+                partial(_find_part, self._part_contents, self._parts),
+                partial(self._parts.cache.ranking, self.key),
                 self._parts.stream_sizes.bytes_max,
                 blocks_loop=is_first_try,
             )
@@ -356,15 +356,6 @@ class ChangeAttempt:
     def frees_space(self) -> bool:
         """Whether the latest result adds no data; see `MayFreeSpace`."""
         return self._result is not None and self._adds_no_data
-
-    def _find_part(self, part_name: bytes) -> PartContent | None:
-        """Return the content of the part with this name, or None if it is not in memory."""
-        content = None if self._part_contents is None else self._part_contents.get(part_name)
-        return self._parts.find(part_name) if content is None else content
-
-    def _find_ranking(self) -> Ranking:
-        """Return the node's cached order of this key's elements, for a sorted set with parts."""
-        return self._parts.cache.ranking(self.key)
 
     # Outside consensus -------------------------------------------------------------------
 
@@ -548,6 +539,14 @@ class ChangeAttempt:
         self._new_parts = new_parts
         elements.adopt_parts(new_parts)  # type: ignore[arg-type]  # built by their own `plan_parts`
         return True
+
+
+def _find_part(
+    loaded: Mapping[bytes, PartContent] | None, parts: Parts, part_name: bytes
+) -> PartContent | None:
+    """Return the content of the part with this name, or None if it is not in memory."""
+    content = None if loaded is None else loaded.get(part_name)
+    return parts.find(part_name) if content is None else content
 
 
 def decode_undivided(value: Value) -> Document | None:

@@ -375,8 +375,6 @@ class Keyspace:
         """
         assert isinstance(self.values, TransactionSnapshot)
         value = self.values.value_if_known(self._stored_key(key))
-        if value is not None:
-            self.account.charge(len(value.data))
         document = None if value is None else decode_undivided(value)
         return (None, None) if document is None else (value, document)
 
@@ -826,6 +824,9 @@ def plan_reply(plan: CommandPlan, replies: Sequence[Reply]) -> Reply:
 
 def error_reply(error: CommandError | ValuesError) -> ErrorReply:
     """Return the error reply for `error`; the message of a `CommandError` already has its code."""
+    # The frames of a traceback refer to the error, and to all that its command has loaded. Such a
+    # cycle would stay until the next garbage collection, which large strings do not bring nearer.
+    error.__traceback__ = error.__context__ = error.__cause__ = None
     if isinstance(error, NoRoomError):
         return NO_ROOM
     text = f"{error.code} {error}" if isinstance(error, ValuesError) else str(error)
