@@ -6,6 +6,7 @@ from typing import NamedTuple
 
 import pytest
 import trio
+import trio.testing
 
 from meshlb.counters import RedisCounters
 from meshlb.errors import RedisLimit
@@ -71,6 +72,13 @@ async def until(condition: Callable[[], object]) -> None:
     with trio.fail_after(PATIENCE_S):
         while not condition():  # noqa: ASYNC110 - the budget has no events
             await trio.sleep(0.005)
+
+
+async def stall(client: Client) -> Client:
+    """Have `client` ask for a long reply, and stop reading once that has begun."""
+    await client.stream.send_all(request(*LONG_MGET))
+    await client.read_until(b"*40\r\n")
+    return client
 
 
 async def ask_all(client: Client, commands: str) -> bytes:
@@ -143,8 +151,8 @@ async def test_a_slow_reader_holds_one_reply_and_later_gets_all_in_order(
     async with filled(monkeypatch) as node:
         slow = await node.another_client(*requests, request("SET", "done", "1"))
         await until(lambda: node.held_bytes > UNSENT_BYTES_MAX)
-        for _ in range(50):
-            assert await node.client.ask("EXISTS", "done") == b":0\r\n"
+        await trio.testing.wait_all_tasks_blocked(0.01)
+        assert await node.client.ask("EXISTS", "done") == b":0\r\n"
         assert node.held_bytes < UNSENT_BYTES_MAX + len(LIST) + 1_000
         assert await slow.ask("PING") == expected * 8 + b"+OK\r\n+PONG\r\n"
         await until(lambda: not node.held_bytes)
@@ -156,11 +164,10 @@ async def test_a_message_waits_behind_a_reply_that_is_being_written(
     async with filled(monkeypatch) as node:
         slow = await node.another_client()
         await ask_all(slow, "HELLO 3; SUBSCRIBE news")
-        await slow.stream.send_all(request(*LONG_MGET))
-        await until(lambda: node.budget.large.size_bytes)
+        await stall(slow)
         await node.client.ask("PUBLISH", "news", "last")
         replies = await slow.read_until(b"last\r\n")
-        assert replies.startswith(resp.array([resp.bulk(PAGE)] * 40) + b">3\r\n")
+        assert replies.startswith(resp.bulk(PAGE) * 40 + b">3\r\n")
 
 
 @pytest.mark.parametrize(
@@ -176,8 +183,7 @@ async def test_a_large_reply_waits_for_the_budget_until_a_stalled_client_is_disc
     commands: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with filled(monkeypatch, LARGE_SHARE_BYTES=MIB, STALLED_S=0.05) as node:
-        stalled = await node.another_client(request(*LONG_MGET))
-        await until(lambda: node.budget.large.is_used_up)
+        stalled = await stall(await node.another_client())
         assert (await ask_all(node.client, commands)).count(PAGE) >= 12
         assert await node.client.ask("GET", "n") == resp.bulk(b"1"), "it takes effect once"
         assert len(await stalled.read_to_the_end()) < 40 * len(PAGE)
@@ -190,8 +196,7 @@ async def test_a_used_up_budget_refuses_large_replies_in_the_end_but_delays_no_o
 ) -> None:
     limits = {"LARGE_SHARE_BYTES": MIB, "STALLED_S": PATIENCE_S, "TURN_WAIT_S_MAX": 0.05}
     async with filled(monkeypatch, **limits) as node:
-        await node.another_client(request(*LONG_MGET))
-        await until(lambda: node.budget.large.is_used_up)
+        await stall(await node.another_client())
         commands = "MULTI; INCR n; MGET" + " page0" * 12 + "; EXEC"
         assert b"-BUSY replies that clients" in await ask_all(node.client, commands)
         assert await node.client.ask("EXISTS", "n") == b":0\r\n"
