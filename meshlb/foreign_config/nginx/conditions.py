@@ -477,11 +477,11 @@ class Variables:
             has_only_networks = all(
                 parse_network(name) or name == "default" for name in block.child_names
             )
-            address_differs = strictly and source[1:] in self._differing
+            address_differs = strictly and sole_variable(source) in self._differing
             if (
                 address_differs
                 or not has_only_networks
-                or source[1:] not in CLIENT_ADDRESS_VARIABLES[1:]
+                or sole_variable(source) not in CLIENT_ADDRESS_VARIABLES[1:]
             ):
                 yield ALWAYS, "${geo}"  # An undefined variable makes tests of the value unknown.
             for value, entries in _geo_entries(block):
@@ -490,7 +490,7 @@ class Variables:
 
         if block.find_last("include"):  # The file is missing, so its entries are unknown.
             # `${0}` is never defined, so tests of this value are unknown.
-            yield unknown_condition(source[1:], block.text), "${0}"
+            yield unknown_condition(sole_variable(source), block.text), "${0}"
         for operator, key, text in _map_entries(block):
             key_matches = (
                 self._test_condition(source, operator, key, strictly, map_depth)

@@ -11,6 +11,7 @@ refused until the user has reviewed it (see `closing`).
 
 import os
 import re
+from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from dataclasses import field, replace
 from itertools import groupby
@@ -646,11 +647,23 @@ def _without_needless_404s(
 ) -> Sequence[tuple[Case, RouteDraft]]:
     """Drop each 404 route that shadows no later route, as unmatched requests get 404 anyway."""
     kept: list[tuple[Case, RouteDraft]] = []
-    later = CaseIndex[None]()  # The later routes that are not a 404.
+    # The later routes that are not a 404. One for `**.a.test` is under `a.test`, and also under
+    # `.test`, for the wider wildcards. All others are under "".
+    later = defaultdict[str, CaseIndex[None]](CaseIndex)
     for case, route in reversed(routes):
+        host = next((test.value for test in case if test.option == "host" and test.is_positive), "")
+        name = host.removeprefix("**.")
+        labels = name.split(".")
+        domains = [".".join(labels[index:]) for index in range(len(labels))]
         if route.options.get("refuse") != NOT_FOUND:
-            later.append(case, None)
-        elif not any(intersect_cases(case, other) for _, other, _ in later.near(case)):
+            is_wildcard = name != host and "*" not in name
+            for key in (name, *(f".{each}" for each in domains[1:])) if is_wildcard else ("",):
+                later[key].append(case, None)
+        elif not any(
+            intersect_cases(case, other)
+            for key in ([*later] if not name or "*" in name else ("", f".{name}", *domains))
+            for _, other, _ in later[key].near(case)
+        ):
             continue
         kept.append((case, route))
     return kept[::-1]

@@ -36,6 +36,7 @@ def test_each_further_customer_of_a_frontend_costs_the_same(rules: str) -> None:
 PASS = "proxy_pass http://10.0.0.1;"
 NGINX_SHAPES = {
     "names": ("server {{ server_name {0}; location / {{ {1} }} }}", "a%d.test *.a%d.test "),
+    "domains": ("{0}", f"server {{ server_name .a%d.test; location /%d/ {{ {PASS} }} }}"),
     "files": ("server {{ root /tmp; error_page 500 /a.html; {0} }}", "location /%d/%d/ { }"),
     "locations": ("server {{ {0} }}", f"location /a%d/ {{ rewrite ^ /b%d/ last; {PASS} }}"),
     "rewrites": ("server {{ location / {{ {0} {1} }} }}", "rewrite ^/a%d/$ /b%d/ last;"),
