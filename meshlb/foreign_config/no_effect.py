@@ -72,7 +72,8 @@ NO_EFFECT: Final = {
     },
     SourceKind.NGINX: {
         ABOUT_PROCESSES: r"""
-            daemon; env; error_log\w*; events$; load_module; lock_file; master_process; pcre_jit;
+            daemon; env; error_log\w*; events(?! \w); load_module; lock_file; master_process;
+            pcre_jit;
             pid; thread_pool; timer_resolution; user; worker_\w+; working_directory; rewrite_log;
             log_(not_found|subrequest); uninitialized_variable_warn; status_(format|zone); zone""",
         ONLY_TUNES: r"""

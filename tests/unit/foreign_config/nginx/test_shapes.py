@@ -70,3 +70,8 @@ def test_bodies_keep_the_default_limit_of_nginx() -> None:
 def test_only_a_header_with_always_is_added_to_errors(flag: str, action: str) -> None:
     route, _ = listener_of(imported(file_with("location", f"add_header X-A b {flag};")))["routes"]
     assert [*route["headers"]] == [action]
+
+
+def test_a_connect_timeout_that_is_cut_to_a_minute_gets_a_harmless_note() -> None:
+    notes = imported(file_with("location", "proxy_connect_timeout 2m;")).notes
+    assert (len(notes), notes.has_losses) == (1, False)
