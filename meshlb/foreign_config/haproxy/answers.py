@@ -29,7 +29,7 @@ from meshlb.foreign_config.haproxy.users import User
 from meshlb.foreign_config.notes import ROUTE_LOST, Notes
 from meshlb.foreign_config.words import UsedWords
 
-DIRECT_RESPONSE_SHAPE: Final = (
+_DIRECT_RESPONSE_SHAPE: Final = (
     r"^(?:block|(?:stats )?http-request (?:use-service )?\S+|tcp-request \S+ \S+)"
     r"(?: (?:default-errorfiles|(?:deny_)?status \d+|hdr \S+ \S+"
     rf"|(?:content-type|errorfiles?|(?:lf-)?(?:file|string)|realm|rst-ttl) \S+))*{CONDITION}"
@@ -37,7 +37,7 @@ DIRECT_RESPONSE_SHAPE: Final = (
 _FURTHER_REDIRECT_OPTIONS: Final = (
     r"(?: (?:code 30[12378]|append-slash|(?:drop|keep)-query|(?:clear|set)-cookie(?:-fmt)? \S+))*"
 )
-REDIRECT_SHAPE: Final = (
+_REDIRECT_SHAPE: Final = (
     rf"^(?:http-request )?redirect{_FURTHER_REDIRECT_OPTIONS} (?:location|prefix|scheme) \S+"
     + _FURTHER_REDIRECT_OPTIONS
     + CONDITION
@@ -81,6 +81,18 @@ def direct_response_status(line: Line) -> int | None:
             code = next((code for key, code in pairwise(arguments) if key in _STATUS_KEYWORDS), "")
             return parse_number(code) or _DEFAULT_STATUSES[action]
     return None
+
+
+def is_redirect(line: Line) -> bool:
+    """Return whether a line redirects requests."""
+    return line.text.startswith(("redirect", "http-request redirect"))
+
+
+def response_shape_of(line: Line) -> str:
+    """Return the shape of the words that are converted in a line by which HAProxy may respond."""
+    if direct_response_status(line) is not None:
+        return _DIRECT_RESPONSE_SHAPE
+    return _REDIRECT_SHAPE if is_redirect(line) else ".*"  # Any other line gets a note as a whole.
 
 
 def direct_response_options(line: Line, notes: Notes) -> Options:

@@ -34,13 +34,13 @@ from meshlb.foreign_config.draft import (
 )
 from meshlb.foreign_config.haproxy import access
 from meshlb.foreign_config.haproxy.answers import (
-    DIRECT_RESPONSE_SHAPE,
-    REDIRECT_SHAPE,
     direct_response_options,
     direct_response_status,
     error_pages_of,
     is_https_redirect,
+    is_redirect,
     redirect_options,
+    response_shape_of,
     stats_page_of,
 )
 from meshlb.foreign_config.haproxy.binds import GlobalState
@@ -518,11 +518,7 @@ class ListenerRoutes:
         title = line.text if section is self.frontend else f"{line.text} of backend {section.name}"
         target = Target("", {"refuse": 403}, title=title, place=line.place)
         context = replace(self.context, must_be_exact=True, match_effect=DENIES)
-        is_redirect = line.text.startswith(("redirect", "http-request redirect"))
-        shape = REDIRECT_SHAPE if is_redirect else ".*"  # Any other line gets a note as a whole.
-        if direct_response_status(line) is not None:
-            shape = DIRECT_RESPONSE_SHAPE
-        self.global_state.used.take(line, shape, at=section.lines)
+        self.global_state.used.take(line, response_shape_of(line), at=section.lines)
         if line.words[0] == UNREADABLE_RULE:  # The rule's text and the advice follow this keyword.
             self.fail_closed(
                 replace(target, title=line.first_argument), line.words[2], precondition
@@ -531,9 +527,8 @@ class ListenerRoutes:
 
         # Find out what a route has to do. `options` stay empty if no route can do it.
         options: Options = {}
-        location = ""
         advice = f"{NO_COUNTERPART}, and may refuse requests: see `refuse` of a route"
-        if is_redirect:
+        if is_redirect(line):
             options = redirect_options(line, self.draft.notes)
             location = options.get("redirect", "")
             keeps_url = re.fullmatch(r"\w+://[^/]+", location) is not None
@@ -558,11 +553,7 @@ class ListenerRoutes:
 
         matched = self._conditions.match_unless_allowed(line, section, allow_rules, context)
         for case in all_of([precondition, matched]):
-            scheme_tests = {*filter(access.tests_forwarded_proto, case)}
-            if scheme_tests and target.redirects_to_https and location == f"https://{HOST}":
-                # Such a route is skipped for the clients that a trusted proxy reports as secure.
-                self.draft.notes.add_for_line(line, header_fields.TRUSTED_PROXIES_ADVICE)
-                case -= scheme_tests
+            case = self._without_scheme_tests(case, target)
             is_lost = not options or any(test.option in UNROUTABLE for test in case)
             # A response for certain paths also kept their requests from the backend.
             if is_lost and access.hides_path(line, tests_in([line], section.acls), case):
@@ -583,6 +574,19 @@ class ListenerRoutes:
                 )
             else:
                 self._leave_out(target, advice if self.is_http else NO_ROUTES_ADVICE, case)
+
+    def _without_scheme_tests(self, case: Case, target: Target) -> Case:
+        """Drop the tests of X-Forwarded-Proto from a redirect to HTTPS, with a note.
+
+        Such a route is skipped for the clients that a trusted proxy reports as secure.
+        """
+        tests = {*filter(access.tests_forwarded_proto, case)}
+        if not (tests and target.redirects_to_https):
+            return case
+        if target.options.get("redirect") != f"https://{HOST}":
+            return case
+        self.draft.notes.add(target.place, target.title, header_fields.TRUSTED_PROXIES_ADVICE)
+        return case - tests
 
     def _add_deny_rule(
         self,
