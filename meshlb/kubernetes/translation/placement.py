@@ -348,7 +348,7 @@ def target_of(
     if ingress.rejection is not None or ingress.policy.redirect:
         return {}
     if "options" in path.backend and host.context.is_import:
-        # `meshlb import` puts finished options here, to redirect a host that is passed through.
+        # `meshlb import` puts finished options here, as to redirect a passed-through host.
         return dict(path.backend["options"])
     if (service_port := service_port_of(path)) is None:
         ingress.annotations.add_finding(Finding(f"path {path.text}", _NOT_A_SERVICE))

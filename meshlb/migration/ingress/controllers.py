@@ -39,6 +39,11 @@ _is_for_other_controller = re.compile(
 ).match
 """Matches the annotations of clouds, and those with `ingress` in their domain."""
 
+_is_set_by_google = re.compile(r"gke\.io/|^ingress\.kubernetes\.io/(?:backends|url-map)$").search
+"""Matches the annotations and finalizers of an Ingress that a load balancer of Google serves."""
+
+_is_internal_class = re.compile(r"internal|private").search
+
 _is_harmless = re.compile(
     r"""kubernetes\.io/(?:ingress\.class|tls-acme|description|change-cause)=.*
     |kubernetes\.io/ingress\.(?:allow-http=true|global-static-ip-name=.*)
@@ -87,6 +92,9 @@ _SEVERAL_CLASSES: Final = (
     "the file has several classes, which would share the listeners: name the one that they serve"
     " with --ingress-class"
 )
+_MAY_HAVE_CLOSED_CLASS: Final = (
+    "may belong to the file's only class, which is closed: name that class with --ingress-class"
+)
 _MISSING_SERVICE: Final = "may have a login or a firewall in its annotations: add it to the input"
 _UNKNOWN_PATTERN: Final = "has a meaning that only its controller knows: check its route"
 _ORDER_MATTERED: Final = "an earlier rule may have got its requests: check the order of the routes"
@@ -118,8 +126,16 @@ class Controllers:
         ]
         self._chosen = chosen
         ingresses = objects_by_kind["ingress"]
-        names = {self._class_of(ingress).text for ingress in ingresses} - {""}
-        self._has_several_classes = len(names) > 1
+        # Controllers disagree on whether the field or the annotation counts, so both do.
+        names = {
+            name.text
+            for each in ingresses
+            for name in (self._class_of(each), _class_annotation(each))
+        } - {""}
+        self.has_several_classes = len(names) > 1
+        self._has_closed_class = not chosen and any(
+            self._class_advice(each) for each in ingresses if self._class_of(each)
+        )
         if chosen and chosen not in names:
             raise UnreadableError(
                 f"{ingresses[0].place.file}: expected an Ingress of the class {chosen}, and found"
@@ -133,10 +149,26 @@ class Controllers:
         is_named = has_class or any(key.startswith(PREFIXES[0]) for key in keys)
         return is_named and self.controller_of(ingress) == INGRESS_NGINX
 
+    def is_chosen(self, ingress: YamlNode) -> bool:
+        """Return whether the user has named the class of an Ingress."""
+        return bool(self._chosen) and self._class_of(ingress).text == self._chosen
+
+    def is_passed_over(self, ingress: YamlNode) -> bool:
+        """Return whether an Ingress is closed because the user has named another class."""
+        return bool(self._chosen) and self.has_several_classes and not self.is_chosen(ingress)
+
+    def may_guard_others(self, ingress: YamlNode) -> bool:
+        """Return whether the unknown rules of an Ingress may cover the open paths of other objects.
+
+        Controllers differ in how far a prefix or pattern reaches, and some of their annotations
+        apply to a whole host. In a cloud, each open object has a load balancer of its own.
+        """
+        is_known = self.controller_of(ingress) in (INGRESS_NGINX, _ALB, _GOOGLE)
+        return self.is_chosen(ingress) and not is_known
+
     def _class_of(self, ingress: YamlNode) -> YamlNode:
         """Return the name of an Ingress's class, which may be the default class of the cluster."""
-        by_annotation = ingress.at("metadata", "annotations", _CLASS_ANNOTATION)
-        named = ingress.at("spec", "ingressClassName") or by_annotation
+        named = ingress.at("spec", "ingressClassName") or _class_annotation(ingress)
         return named or next(iter(self._defaults), named)
 
     def controller_of(self, ingress: YamlNode) -> str:
@@ -150,16 +182,15 @@ class Controllers:
             key.startswith(("nginx.org/", "nginx.com/")) for key in keys
         ):
             return INGRESS_NGINX
-        if name == _GOOGLE or (not name and any("gke.io/" in key for key in keys)):
+        finalizers = [each.text for each in ingress.at("metadata", "finalizers").elements()]
+        if name == _GOOGLE or (not name and any(map(_is_set_by_google, (*keys, *finalizers)))):
             return _GOOGLE
         if name == "alb" or any(key.startswith(_ALB_PREFIX) for key in keys):
             return _ALB
         has_other_hint = (
             _names_other_controller(name)
             or any(map(_is_foreign, keys))
-            or any(
-                "k8s.aws/" in each.text for each in ingress.at("metadata", "finalizers").elements()
-            )
+            or any("k8s.aws/" in each for each in finalizers)
         )
         # A class such as `public` is that of ingress-nginx if the annotations say so.
         is_nginx = not name or any(key.startswith(PREFIXES[0]) for key in keys)
@@ -173,15 +204,13 @@ class Controllers:
         `services` has its Services by name, with None for those that are not in the input.
         """
         name = self._class_of(ingress)
-        is_chosen = bool(self._chosen) and name.text == self._chosen
+        is_chosen = self.is_chosen(ingress)
         class_setting = f"the class {name.text}" if name else "an Ingress without a class"
         controller = self.controller_of(ingress)
-        if self._has_several_classes and not is_chosen:
-            yield Restriction(name.place, class_setting, _SEVERAL_CLASSES)
-        elif re.search("internal|private", name.text) and not is_chosen:
-            yield Restriction(name.place, class_setting, other_controllers.INTERNAL_ADVICE)
-        elif controller != INGRESS_NGINX and not (is_chosen or self._is_public(ingress)):
-            yield Restriction(name.place, class_setting, _NOT_KNOWN_PUBLIC)
+        if not is_chosen and (advice := self._class_advice(ingress)):
+            yield Restriction(name.place, class_setting, advice)
+        elif self._has_closed_class and not name and controller == INGRESS_NGINX:
+            yield Restriction(name.place, class_setting, _MAY_HAVE_CLOSED_CLASS)
         if controller == INGRESS_NGINX:
             return
 
@@ -193,6 +222,15 @@ class Controllers:
                 yield Restriction(ingress.place, f"service {service_name}", _MISSING_SERVICE)
         yield from _doubtful_paths(ingress, follows_order=controller == _ALB)
 
+    def _class_advice(self, ingress: YamlNode) -> str:
+        """Return why the class of an Ingress closes it unless the user names it; empty if not."""
+        if self.has_several_classes:
+            return _SEVERAL_CLASSES
+        if _is_internal_class(self._class_of(ingress).text):
+            return other_controllers.INTERNAL_ADVICE
+        is_open = self.controller_of(ingress) == INGRESS_NGINX or self._is_public(ingress)
+        return "" if is_open else _NOT_KNOWN_PUBLIC
+
     def _is_public(self, ingress: YamlNode) -> bool:
         """Return whether a cloud's load balancer is public, and its class has no parameters."""
         name = self._class_of(ingress).text
@@ -201,6 +239,10 @@ class Controllers:
         controller = self.controller_of(ingress)
         scheme = ingress.at("metadata", "annotations", f"{_ALB_PREFIX}scheme").text
         return controller == _GOOGLE or (controller == _ALB and scheme == "internet-facing")
+
+
+def _class_annotation(ingress: YamlNode) -> YamlNode:
+    return ingress.at("metadata", "annotations", _CLASS_ANNOTATION)
 
 
 def path_of(path: YamlNode, controller: str) -> tuple[str, str]:

@@ -110,6 +110,11 @@ _OTHER_TLS_ADVICE: Final = (
     "remove the `redirect` and `Strict-Transport-Security` if your clients need plain HTTP"
 )
 
+_SHARED_HOST_ADVICE: Final = (
+    "belongs to the class that --ingress-class names, so this object only refuses its paths there:"
+    " import its class separately"
+)
+
 _is_local_address = re.compile(r"localhost:|127\.|\[::1\]|unix:|/").match
 """Matches loopback addresses and Unix sockets."""
 
@@ -141,10 +146,12 @@ def read(
     draft.defaults |= defaults.INGRESS_NGINX_DEFAULTS
     for kind, objects in objects_by_kind.items():
         for manifest in objects:
-            _note_other_object(kind, manifest, draft)
+            _note_other_object(kind, manifest, draft, known_controllers)
 
 
-def _note_other_object(kind: str, manifest: YamlNode, draft: Draft) -> None:
+def _note_other_object(
+    kind: str, manifest: YamlNode, draft: Draft, known_controllers: Controllers
+) -> None:
     """Add notes if `manifest` is a controller's ConfigMap, or another kind of routing object."""
     name = _name_of(manifest).name
     notes = draft.notes
@@ -153,7 +160,12 @@ def _note_other_object(kind: str, manifest: YamlNode, draft: Draft) -> None:
     is_labelled = any("ingress" in labels[key].text for key in _CHART_LABELS)
     if kind == "configmap" and (is_labelled or "nginx" in name):
         for key, value in manifest["data"].items():
-            _note_config_map_key(key, value, draft)
+            # With several classes, the ConfigMap may be that of another one.
+            if key != UNDERSCORES_KEY or known_controllers.has_several_classes:
+                _note_config_map_key(key, value, draft)
+            elif not ControllerConfig.from_data({key: value.text}).drops_underscore_headers:
+                for listener in draft.listeners:
+                    listener.options.pop("drop_underscore_headers", None)
     elif kind == "service" and (is_labelled or re.search("ingress|nginx|traefik|haproxy", name)):
         # This is probably the Service through which clients reached the old controller.
         for restriction in controllers.service_restrictions(manifest):
@@ -167,11 +179,6 @@ def _note_other_object(kind: str, manifest: YamlNode, draft: Draft) -> None:
 
 def _note_config_map_key(key: str, value: YamlNode, draft: Draft) -> None:
     """Add a note for a key of the ConfigMap, and close all listeners if it restricts access."""
-    if key == UNDERSCORES_KEY:
-        if not ControllerConfig.from_data({key: value.text}).drops_underscore_headers:
-            for listener in draft.listeners:
-                listener.options.pop("drop_underscore_headers", None)
-        return
     advice = "" if _restricts_nobody(key) else other_controllers.exposure_advice(key, value.text)
     if not advice and ControllerConfig.from_data({key: value.text}).fault:
         advice = other_controllers.LOGIN_ADVICE  # A node rejects it too.
@@ -304,6 +311,8 @@ class _Reader:
         self.passthrough_ports: set[tuple[str, str, str]] = set()
         """The namespace, the Service and the port of each pool in `passthrough_pools`."""
         self.controller_by_ingress: dict[Name, str] = {}
+        self.chosen_hosts: set[str] = set()
+        """The hosts of the Ingresses that are not passed over for another class."""
         self.path_count = 0
         self.is_for_nginx = False
         """Whether the class or an annotation of any Ingress says that nginx has served them."""
@@ -312,7 +321,9 @@ class _Reader:
         """Translate the Ingresses, and add listeners for HTTP, HTTPS and TLS passthrough."""
         self.is_for_nginx = any(map(self.controllers.names_nginx, ingresses))
         # The oldest Ingress wins a conflict. One that was never applied counts as the newest.
-        for ingress in sorted(ingresses, key=_age_key):
+        # The class that the user has named comes before all others.
+        by_age = sorted(ingresses, key=_age_key)
+        for ingress in sorted(by_age, key=self.controllers.is_passed_over):
             self._read_ingress(ingress)
         for host in self.passthrough_pools:
             # An Ingress that shares its host keeps its paths, or others would bypass their rules.
@@ -390,6 +401,12 @@ class _Reader:
                 {"http": {"paths": paths}}
             )
 
+        if self.controllers.is_passed_over(ingress):
+            for host in [each for each in rules_by_host if each in self.chosen_hosts]:
+                self._refuse_paths(name, host, rules_by_host.pop(host))
+        else:
+            self.chosen_hosts.update(rules_by_host)
+
         passthrough_hosts = self._read_passthrough(name, rules_by_host)
         # An Ingress whose hosts are all passed through needs none of its certificates.
         is_all_passed = passthrough_hosts and rules_by_host.keys() <= {"", *passthrough_hosts}
@@ -407,6 +424,19 @@ class _Reader:
                 forced = {**annotations, f"{PREFIXES[0]}force-ssl-redirect": "true"}
                 part = replace(part, annotations=forced)
             self.hosts.setdefault(host, []).append(part)
+
+    def _refuse_paths(self, name: Name, host: str, rules: list[Options]) -> None:
+        """Refuse the paths that an Ingress of another class has at a host of the chosen class.
+
+        Its annotations are left out: some would change the whole host, or replace its rules.
+        """
+        ingress = self.ingresses[name]
+        self.notes.add(ingress.place, f"host {host or '*'}", ROUTE_LOST + _SHARED_HOST_ADVICE)
+        refusal = {"backend": {"options": {"refuse": 403}}}
+        paths = [path | refusal for rule in rules for path in rule["http"]["paths"]]
+        if paths and not _is_canary(ingress):
+            spec = {"rules": [{"http": {"paths": paths}}], "tls": []}
+            self.hosts[host].append(HostIngress(name, {}, spec, {}, {}))
 
     def _read_annotations(self, name: Name, ingress: YamlNode) -> dict[str, str]:
         """Return the annotations for `translate_host`, without those that this module handles."""
@@ -752,6 +782,8 @@ class _Reader:
                     for other in sorted(ingress_names)
                     for route in self._admitting_routes.get(other, ())
                 ]
+            if self.controllers.may_guard_others(self.ingresses[name]):
+                yield from self._requests_for_hosts_of(name)
 
             for listener, row in rows:
                 route_conditions = {
@@ -761,6 +793,15 @@ class _Reader:
 
         # By default, the import later adds routes that refuse the requests of each `lost` rule.
         self.draft.lost.append(LostRule(source_line, setting, advice, affected_requests))
+
+    def _requests_for_hosts_of(self, name: Name) -> Iterator[Requests]:
+        """Yield all requests for the hosts of the rules of an Ingress."""
+        rules = self.ingresses[name].at("spec", "rules").elements()
+        hosts = dict.fromkeys(rule["host"].text.lower() for rule in rules)
+        for listener in self.draft.listeners:
+            if listener.protocol == "http":
+                for host in hosts:
+                    yield Requests(listener, {"host": host} if host else {})
 
     @cached_property
     def _admitting_routes(self) -> dict[str, list[tuple[ListenerDraft, Row]]]:

@@ -12,6 +12,7 @@ from tests.unit.foreign_config.samples import NGINX_SERVER
 from tests.unit.migration.importing import http_answer, imported, listener_of, served
 
 ALB = "alb.ingress.kubernetes.io/"
+NGINX = "nginx.ingress.kubernetes.io/"
 PUBLIC = {f"{ALB}scheme": "internet-facing"}
 Manifest = dict[str, Any]
 
@@ -74,6 +75,8 @@ def answers(found: Conversion, *paths: str, host: str = "a.test") -> list[str]:
         ("alb", PUBLIC | {"nginx.ingress.kubernetes.io/rewrite-target": "/"}, False),
         ("gce", {"kubernetes.io/ingress.allow-http": "false"}, False),
         ("gce-internal", {}, False),
+        ("gce", {"kubernetes.io/ingress.class": "gce-internal"}, False),
+        ("gce", {"kubernetes.io/ingress.class": "gce"}, True),
         ("traefik", {}, False),
         ("openstack", {}, False),
         ("azure-application-gateway", {}, False),
@@ -132,6 +135,79 @@ def test_of_several_classes_only_the_named_one_is_open(chosen: str, expected: st
     names = "nginx", "nginx-internal", "traefik", ""
     found = converted(*(ingress(n, f"a.test/{n}=app:Exact") for n in names), ingress_class=chosen)
     assert answers(found, *(f"/{name}" for name in names)) == expected.split()
+
+
+@pytest.mark.parametrize(
+    "says",
+    [
+        {"server-snippet": "gzip on;"},
+        {"server-snippet": "return 301 https://office.test/;"},
+        {"app-root": "/office"},
+        {"use-regex": "true"},
+        {"canary": "true", "canary-weight": "100"},
+        {"ssl-passthrough": "true"},
+    ],
+)
+def test_another_class_changes_nothing_at_a_host_of_the_named_one(says: dict[str, str]) -> None:
+    annotations = {NGINX + key: value for key, value in says.items()}
+    older = ingress("office", "a.test/=admin:Prefix a.test/open=admin:Exact", annotations)
+    guard = {f"{NGINX}server-snippet": "location /hidden { return 410; }"}
+    named = ingress("nginx", "a.test/=app:Prefix a.test/open=shop:Exact", guard)
+    found = converted(older, named, ingress_class="nginx")
+    assert answers(found, "/", "/hidden", "/open", "/open/a") == ["app", "410", "shop", "app"]
+    assert "ROUTE LOST: host a.test" in "".join(found.notes.lines())
+
+
+def test_the_config_map_of_another_class_lets_no_underscores_in() -> None:
+    data = {"enable-underscores-in-headers": "true"}
+    config_map = {"kind": "ConfigMap", "metadata": {"name": "nginx-office"}, "data": data}
+    objects = ingress("nginx", "a.test/=app"), ingress("nginx-office", "b.test/=app")
+    found = converted(*objects, config_map, ingress_class="nginx")
+    assert listener_of(found)["drop_underscore_headers"]
+    assert "enable-underscores-in-headers" in "".join(found.notes.lines())
+
+
+@pytest.mark.parametrize("rule", ["a.test/v1/adm", "a.test/v[0-9]/admin", "*.test/v1", "/v1/admin"])
+def test_a_closed_object_of_another_controller_closes_its_hosts(rule: str) -> None:
+    login = {"traefik.ingress.kubernetes.io/router.middlewares": "login"}
+    objects = (
+        ingress("traefik", "a.test/=app b.example/=app"),
+        ingress("traefik", f"{rule}=app", login),
+    )
+    found = converted(*objects, ingress_class="traefik")
+    assert answers(found, "/v1/admin") == ["403"]
+    assert answers(found, "/", host="b.example") == ["app" if "test" in rule else "403"]
+
+
+@pytest.mark.parametrize(
+    ("other", "chosen", "answer"),
+    [
+        ("nginx", "", "app"),
+        ("gce", "", "app"),
+        ("nginx-internal", "", "403"),
+        ("traefik", "", "403"),
+        ("traefik", "traefik", "app"),
+    ],
+)
+def test_an_ingress_without_a_class_is_closed_with_the_only_class(
+    other: str, chosen: str, answer: str
+) -> None:
+    objects = ingress("", "a.test/=app"), ingress(other, "b.test/=app")
+    assert answers(converted(*objects, *SERVICES, ingress_class=chosen), "/") == [answer]
+
+
+@pytest.mark.parametrize(
+    "marks",
+    [
+        {"finalizers": ["networking.gke.io/ingress-finalizer-V2"]},
+        {"annotations": {"ingress.kubernetes.io/url-map": "k8s2-um-1"}},
+    ],
+)
+def test_an_ingress_without_a_class_is_googles_if_it_has_its_marks(marks: Manifest) -> None:
+    exported = ingress("", "a.test/api=app")
+    exported["metadata"] |= marks
+    assert answers(converted(exported, *SERVICES), "/api", "/api/v1") == ["app", "404"]
+    assert answers(converted(exported), "/api") == ["403"]
 
 
 def test_a_named_class_is_still_closed_for_its_annotations() -> None:
