@@ -128,3 +128,15 @@ def test_a_full_store_is_emptied_by_a_del_of_any_size(start_values: StartMesh) -
     fill()
     assert redis.delete("set", keys[-1], "missing") == 2
     assert other.exists(*keys[::100], *large, "set") == 0
+
+
+def test_both_releases_edit_one_long_list_in_turns(mixed: Mesh) -> None:
+    new, old = mixed.redis(mixed.nodes[0]), mixed.redis(mixed.nodes[-1])
+    jobs = [f"job-{number:0100}" for number in range(2_000)]
+    old.rpush("jobs", *jobs)
+    for turn, index in enumerate([0, 300, -300, 1_000, -1, 150]):
+        writer, reader = (old, new) if turn % 3 == 2 else (new, old)
+        assert writer.lrem("jobs", 1 if index >= 0 else -1, jobs.pop(index)) == 1
+        writer.linsert("jobs", "BEFORE", jobs[200], f"new-{turn}")
+        jobs.insert(200, f"new-{turn}")
+        assert reader.lrange("jobs", 0, -1) == jobs

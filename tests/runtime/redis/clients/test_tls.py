@@ -17,6 +17,7 @@ from meshlb.config.loader import load
 from meshlb.redis.clients import server
 from meshlb.redis.clients.liveness import GAVE_UP_S, StallDetector, TlsClientLiveness
 from meshlb.redis.clients.tls import HANDSHAKE_TIMEOUT_S, RedisTls
+from meshlb.redis.protocol import resp
 from tests.fakes.values import ValuesInMemory
 from tests.runtime.redis.kit import connected, request, serving
 from tests.unit.cli.setup.first_steps import NODE, made_files
@@ -183,3 +184,16 @@ async def test_a_subscriber_that_reads_late_gets_messages_and_replies_in_order(
         assert is_in_order
         await ear.stream.send_all(3 * (request("PING") + request("PUBLISH", "news", "own")))
         assert await ear.ask("PING") == 3 * (b"+PONG\r\n" + own + b":1\r\n") + b"+PONG\r\n"
+
+
+async def test_a_long_reply_arrives_whole_and_before_the_next(tmp_path: Path) -> None:
+    made_files(tmp_path)
+    table = 'redis = { bind = "127.0.0.1:0", tls = { issuer_file = "issuer.pem" } }'
+    (tmp_path / "node.toml").write_text(NODE + table)
+    tls = RedisTls.read(load(tmp_path / "node.toml"))
+    trust = ssl.create_default_context(cafile=tmp_path / "ca.pem")
+    page = bytes(range(250)) * 2_000
+    async with serving(values=ValuesInMemory(), tls=tls) as address, connected(address) as client:
+        client.stream = trio.SSLStream(client.stream, trust, server_hostname="localhost")
+        await client.ask("SET", "page", page)
+        assert await client.ask("MGET", *["page"] * 20) == resp.array([resp.bulk(page)] * 20)
