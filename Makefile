@@ -55,7 +55,7 @@ PATHS := $(wildcard $(subst ::, ,$(subst ', ,$(subst ", ,$(filter-out -%,$(PYTES
 STANDARD_TIMEOUT := $(if $(PATHS),,--override-ini=faulthandler_timeout=420)
 
 .DEFAULT_GOAL := help
-.PHONY: help venv install-dependencies install-meshlb test test-standard test-all test-extended test-alone costs coverage mutants gate check fmt demo bench sim beside words twins outages sick protocols spellings runbooks guest kubelet bugs soak model fuzz lock program deb image chart archive dist clean
+.PHONY: help venv install-dependencies install-meshlb test test-standard test-all test-extended test-alone costs coverage mutants gate check fmt demo bench sim beside lost-words twins outages sick protocols spellings runbooks guest kubelet bugs soak model fuzz lock program deb image chart archive dist clean
 
 help:
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-14s %s\n", $$1, $$2 }' Makefile
@@ -254,7 +254,7 @@ beside: $(STAMP)
 
 # List the added or changed words that an import drops in silence: FOLDER=old-files PROXY=haproxy
 # SEED=7 SAMPLES=10000.
-words: $(STAMP)
+lost-words: $(STAMP)
 	$(BIN)/python -m tests.peers.beside.words $(or $(FOLDER),tests/unit) $(PROXY) $(if $(SEED),--seed $(SEED)) --samples $(or $(SAMPLES),10000)
 
 # Send the same traffic to two nodes, and reload and upgrade one: SEED=7, or SEEDS=200; WORKERS=2.

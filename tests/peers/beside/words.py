@@ -1,4 +1,4 @@
-"""Finds the words that an import drops in silence. See `make words`.
+"""Finds the words that an import drops in silence. See `make lost-words`.
 
 Each mutation adds a word to one directive of a file, or changes one. It survives if the new
 configuration and the notes stay the same. The old program then says whether it accepts the word.
