@@ -30,6 +30,11 @@ NGINX_DEFAULTS: Final = {
 }
 """The advice for each default of an nginx `location` with `proxy_pass`."""
 
+NO_UPGRADE_DEFAULT: Final = {
+    'proxy_set_header Upgrade ""': "meshlb passes WebSockets on in every route to a backend"
+}
+"""The difference to report for a `location` that does not pass `Upgrade` on."""
+
 INGRESS_NGINX_DEFAULTS: Final = {
     "proxy-body-size 1m": "larger bodies are accepted: set `max_body` of the routes",
     "proxy-next-upstream error timeout": RETRIES_ADVICE,

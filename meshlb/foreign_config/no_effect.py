@@ -81,7 +81,8 @@ NO_EFFECT: Final = {
             \w+_(buffers?|buffers?_size|hash_\w+|lowat|pool_size|temp_\w+); postpone_output;
             read_ahead; reset_timedout_connection; client_body_in_\w+; keepalive\w*; msie_\w+;
             (grpc|proxy)_socket_\w+; proxy_(http_version|protocol_timeout); preread_timeout;
-            gzip_\w+; brotli_\w+; (grpc_|proxy_)?ssl_session_(cache|reuse|ticket_key|timeout);
+            (brotli|gzip)_(?!types)\w+;
+            (grpc_|proxy_)?ssl_session_(cache|reuse|ticket_key|timeout);
             ssl_(dhparam|early_data|handshake_timeout|prefer_server_ciphers); random""",
         DONE_BY_DEFAULT: r"""
             proxy_connect_timeout 5s; ssl_protocols TLSv1.2 TLSv1.3; ssl_preread on; server_tokens;
@@ -90,7 +91,7 @@ NO_EFFECT: Final = {
             proxy_pass_(header|request_\w+ on); (grpc|proxy)_ssl_server_name; merge_slashes on;
             underscores_in_headers on; chunked_transfer_encoding on; ssl_session_tickets on;
             (absolute|port_in|server_name_in)_redirect; proxy_redirect default;
-            server: (fail_timeout|max_fails|resolve)""",
+            server: resolve""",
         DISABLES_ABSENT_FEATURE: r"""
             (?!chunked_|etag|if_modified|max_ranges|merge_sl|proxy_pass_req|ssl_session_t|unders)\w+
             (off|0)""",

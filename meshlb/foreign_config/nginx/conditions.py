@@ -21,7 +21,7 @@ import re
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 from fnmatch import fnmatchcase
 from functools import partial
-from itertools import groupby
+from itertools import groupby, product
 from operator import itemgetter
 from typing import Final, NamedTuple
 from urllib.parse import quote
@@ -82,6 +82,9 @@ TEXT_CHARACTERS_MAX: Final = 4_096
 limit is unknown.
 """
 
+HEADER_WORDS_MAX: Final = 5
+"""The most words in a header's name for which routes test all spellings with underscores."""
+
 METHODS: Final = (
     *("CONNECT", "COPY", "DELETE", "GET", "HEAD", "LOCK", "MKCOL", "MOVE", "OPTIONS", "PATCH"),
     *("POST", "PROPFIND", "PROPPATCH", "PUT", "TRACE", "UNLOCK"),
@@ -102,6 +105,7 @@ _OPTION_OF_VARIABLE: Final = {"http": "header", "cookie": "cookie", "arg": "quer
 """The option of a route that tests the same as a variable, by the variable's prefix."""
 
 _HOST_VARIABLES: Final = ("host", "http_host", "server_name", "ssl_server_name")
+_HEADERS_WITH_ONE_SPELLING: Final = ("http_user_agent", "http_x_forwarded_for")
 _PATH_VARIABLES: Final = ("request_uri", "uri")
 
 _describes_request = re.compile(
@@ -281,6 +285,8 @@ class Variables:
         known: Mapping[str, str],
         differing: Container[str] = (),
         overwritten: Container[str] = (),
+        *,
+        sees_underscores: bool = False,
     ) -> None:
         """Start with no `set` executed.
 
@@ -290,10 +296,12 @@ class Variables:
             differing: the variables for which meshlb sees another value than nginx did.
             overwritten: the variables that modules or regex groups may overwrite, so that their
                 strict value is unknown.
+            sees_underscores: whether `$http_x_id` reads the header `X_Id` as well as `X-Id`.
         """
         self._maps = maps
         self._differing = differing
         self._overwritten = overwritten
+        self._sees_underscores = sees_underscores
         self._first_map_values: dict[str, ConditionalValues] = {}
         """The values of each `map` at its first use, which nginx keeps if its source changes."""
         self._conditional_texts: dict[str, frozenset[str]] = {}
@@ -564,11 +572,22 @@ class Variables:
             return unknown_test
         if comparison is None or (strictly and name in self._differing):
             return unknown_test
-        return (
-            _strict_comparison(comparison, unknown_test, name, operator, value)
-            if strictly
-            else comparison
-        )
+        if not strictly:
+            return comparison
+        if self._sees_underscores and (unusual := _spelt_with_underscores(name)):
+            return any_of([all_of([comparison, negated(unusual)]), all_of([unusual, unknown_test])])
+        return _strict_comparison(comparison, unknown_test, name, operator, value)
+
+
+def _spelt_with_underscores(variable: str) -> Condition:
+    """Return the requests with a header such as `X_Id`, which `$http_x_id` reads too."""
+    prefix, *words = variable.split("_")
+    if prefix != "http" or variable in _HEADERS_WITH_ONE_SPELLING or not words:
+        return NEVER
+    if len(words) > HEADER_WORDS_MAX:
+        return ALWAYS
+    names = map("".join, product(words[:1], *((f"-{word}", f"_{word}") for word in words[1:])))
+    return one_of(Criterion("header_regex", "^", name) for name in names if "_" in name)
 
 
 def _strict_comparison(

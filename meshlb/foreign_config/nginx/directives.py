@@ -61,6 +61,7 @@ _HTTP_ADVICE: Final = {
     "resolver": RESOLVER_ADVICE,
     "real_ip_header set_real_ip_from": "see `trusted_proxies` and `proxy_protocol` of the listener",
     "types": "meshlb has its own list of media types for files",
+    "brotli_types gzip_types": f"meshlb compresses all text and similar types{HARMLESS}",
     "proxy_pass_request_body": "meshlb always forwards the body of a request",
     "add_after_body add_before_body ssi sub_filter": _BODIES_UNCHANGED_ADVICE,
     "image_filter js_body_filter xslt_stylesheet": _BODIES_UNCHANGED_ADVICE,
@@ -140,6 +141,7 @@ _DIRECTIVES_BY_FEATURE: Final = {
     "tls": re.compile(r"ssl_\w+"),
     "files": re.compile(r"alias|autoindex|disable_symlinks|index|root"),
     "pool": re.compile(r"more_\w+_input_headers"),
+    "compress": re.compile(r"(?:brotli|gzip)_types"),
     "text": re.compile(r"default_type"),
     "tracing": re.compile(r"otel_\w+|opentelemetry\w*"),
     "admission": re.compile(

@@ -148,8 +148,15 @@ def _alias_options(target: str, location: Directive) -> Options | None:
 
 
 def media_type_of(scope: Scope) -> str:
-    """Return the media type of a `return`'s text: by the location's suffix, or the default."""
-    name = "".join(scope.blocks[0].words[-1:]).rpartition("/")[2]
+    """Return the media type of a `return`'s text: by the location's suffix, or the default.
+
+    With `add_header Content-Type`, nginx sends a second type, and clients heed the last one.
+    """
+    for header in reversed(scope.peek("add_header")):
+        if header.value.lower() == "content-type" and not variables_in(header.text):
+            return "".join(header.words[1:2]).partition(";")[0]
+    location = next(block for block in scope.blocks if block.name != "if")
+    name = "".join(location.words[-1:]).rpartition("/")[2]
     by_suffix = MEDIA_TYPES.get(name.rpartition(".")[2].lower(), "") if "." in name else ""
     return by_suffix.partition(";")[0] or scope.use_value("default_type") or "text/plain"
 

@@ -57,7 +57,12 @@ from meshlb.foreign_config.nginx.server_draft import RouteDraft, ServerDraft
 from meshlb.foreign_config.nginx.shared_limits import PoolTimeouts, shared_limit
 from meshlb.foreign_config.nginx.syntax import MISSING_FILE_ADVICE, Files, Scope
 from meshlb.foreign_config.nginx.templates import variables_in
-from meshlb.foreign_config.notes import NO_HTTP3_ADVICE, ROUTE_LOST, unset_variables_advice
+from meshlb.foreign_config.notes import (
+    HARMLESS,
+    NO_HTTP3_ADVICE,
+    ROUTE_LOST,
+    unset_variables_advice,
+)
 from meshlb.foreign_config.routing.criteria import (
     ALWAYS,
     Case,
@@ -410,6 +415,16 @@ class _HttpReader:
                 "hosts, paths and conditions"
             )
             raise UnreadableError(f"{socket.source_line}: {advice}") from None
+        self._note_keepalive_timeouts(scopes, listener)
+
+    def _note_keepalive_timeouts(self, servers: Iterable[Scope], listener: ListenerDraft) -> None:
+        """Note each `keepalive_timeout` that is shorter than the listener's final idle time."""
+        idle_s = listener.options.get("timeouts", {}).get("idle", DEFAULT_IDLE_S)
+        for server in servers:
+            for scope in (server, *all_locations_in(server)):
+                for directive in scope.peek("keepalive_timeout"):
+                    if (seconds_of(directive.value) or 0) < idle_s:
+                        self.notes.add_for_line(directive, _IDLE_TIMEOUT_ADVICE + HARMLESS)
 
     def _read_underscores(self, socket: ListenSocket, listener: ListenerDraft) -> None:
         """Drop headers with underscores, unless all servers at one address passed them on."""
@@ -583,6 +598,12 @@ class _HttpReader:
                 handshake_rules += scope.use_all("ssl_ocsp")
             socket.lost_tls_rules[id(server)] = [*filter(None, map(as_lost_rule, handshake_rules))]
 
+        for server in socket.servers if "min_version" in tls else ():
+            if not tls_version_options(server.scope, self.notes) and not _refuses_everybody(server):
+                advice = (
+                    "another server at this address needs TLS 1.3, so all do: see `min_version`"
+                )
+                self.notes.add(server.block.place, "ssl_protocols", advice)
         self._read_client_verification(socket, tls)
         if not listener.certificates:
             # The listener is written as a comment, with example paths for the user to replace.
@@ -655,7 +676,7 @@ def _without_needless_404s(
         name = host.removeprefix("**.")
         labels = name.split(".")
         domains = [".".join(labels[index:]) for index in range(len(labels))]
-        if route.options.get("refuse") != NOT_FOUND:
+        if route.options.get("refuse") != NOT_FOUND or "headers" in route.options:
             is_wildcard = name != host and "*" not in name
             for key in (name, *(f".{each}" for each in domains[1:])) if is_wildcard else ("",):
                 later[key].append(case, None)

@@ -203,6 +203,10 @@ class UpstreamKeys:
                 variables.enter(block)
             # No further regex follows, so keys that differ only in this mark count as one.
             keys += (replace(key, is_altered=False) for key in variables.keys_of(text))
+        if self._sees_underscores:  # `$http_session_id` then reads `session_id` too.
+            keys += [
+                replace(it, name=it.name.replace("-", "_")) for it in keys if it.by == "header"
+            ]
         own = [key for key in keys if key.by == "app-cookie" and key.name.lower() in self._cookies]
         if not own:
             return distinct_keys(keys)
@@ -210,6 +214,15 @@ class UpstreamKeys:
         if all(key in own or key.by in ("", "source-ip") for key in keys):
             return [ForeignKey("cookie")]
         return distinct_keys(key.with_note(_UNSET_COOKIE_ADVICE) for key in keys)
+
+    @cached_property
+    def _sees_underscores(self) -> bool:
+        """Whether any server accepts headers with underscores."""
+        return any(
+            line.text.lower() in ("underscores_in_headers on", "ignore_invalid_headers off")
+            for block in (self._block, *self._block.find_all("server"))
+            for line in block.find_all("underscores_in_headers", "ignore_invalid_headers")
+        )
 
     @cached_property
     def _cookies(self) -> set[str]:

@@ -40,6 +40,7 @@ from meshlb.foreign_config.nginx.syntax import Scope
 from meshlb.foreign_config.nginx.templates import sole_variable, variables_in
 from meshlb.foreign_config.no_effect import has_no_effect
 from meshlb.foreign_config.notes import (
+    HARMLESS,
     NO_COUNTERPART,
     SAME_KEY_NAME_ADVICE,
     SUPPORTED_KEYS_ADVICE,
@@ -58,6 +59,10 @@ from meshlb.model import Address, UnixAddress
 
 _SERVER_FLAGS: Final = frozenset(("backup", "max_conns", "route", "slow_start", "weight"))
 """The flags of a `server` that are carried over."""
+
+_FAILURES_ADVICE: Final = (
+    f"probes take backends down; to count failed requests too, set `health.failures`{HARMLESS}"
+)
 
 _BALANCING_DIRECTIVES: Final = ("fair", "hash", "ip_hash", "least_conn", "queue", "sticky")
 
@@ -172,8 +177,10 @@ def _old_hash_options(directive: Directive, sticky_rules: list[Options]) -> Opti
         case ("hash", "$binary_remote_addr", "consistent"):
             return {"hash": "nginx-consistent", "hash_of": "binary-address"}
         case ("hash", key, "consistent") if _is_request_field(key):
-            # The sticky rules must all read the same name, whatever its case.
-            name, *other_names = {rule.get("name", "").lower() for rule in sticky_rules}
+            # The sticky rules must all read the same name, whatever its spelling.
+            name, *other_names = {
+                rule.get("name", "").lower().replace("-", "_") for rule in sticky_rules
+            }
             if not other_names and is_valid_option("pool.*.sticky.*.name", name):
                 return {"hash": "nginx-consistent", "hash_of": "key"}
     return {}
@@ -226,7 +233,9 @@ def _add_server(draft: Draft, pool: PoolDraft, server: Directive) -> Options | N
 
     note_hidden_socket(draft.notes, server.place, address)
     for flag in parameters:
-        if flag not in _SERVER_FLAGS and not has_no_effect(SourceKind.NGINX, f"server: {flag}"):
+        if flag in ("fail_timeout", "max_fails"):
+            draft.notes.add(server.place, f"{flag} of a server", _FAILURES_ADVICE)
+        elif flag not in _SERVER_FLAGS and not has_no_effect(SourceKind.NGINX, f"server: {flag}"):
             draft.notes.add(server.place, f"{flag} of a server", NO_COUNTERPART)
     options: Options = {"backup": True} if "backup" in parameters else {}
     if weight is not None:

@@ -312,7 +312,7 @@ def _path_changes(
         ):
             yield from ((where, _strip_option(strip)) for where, strip in stripped)
             # Without `^`, the regex also matches later in the paths that lack its prefix.
-            if rewrite.value.startswith(("^", location_path.rstrip("/") or "^")):
+            if rewrite.value.startswith(("^", f"{location_path}(")):
                 continue
         expression = path_expression(rewrite.value)
         options = None if expression is None else expression.rewrite_to(replacement)

@@ -68,7 +68,8 @@ limit, the rest of the block applies to the requests of further `break`s too, wi
 
 APPROXIMATE_ADVICE: Final = (
     "routes test this differently: they know no query in `$request_uri`, port in a host or pattern "
-    "of methods, and try each cookie or decoded parameter of exactly that name. Check these routes"
+    "of methods, and try each header, cookie or decoded parameter of exactly that name. Check "
+    "these routes"
 )
 _HANDLER_CHOICES: Final = ("grpc_pass", "proxy_pass", "return", "rewrite", "root")
 """The directives that decide what responds to a request."""
@@ -336,7 +337,7 @@ def _read_response(
     where = certain_cases(test.approximate)
     # This is the scope without the `if`, if the directive is in one.
     outer_scope = replace(scope, blocks=scope.blocks[1:] if block.name == "if" else scope.blocks)
-    media_type = nginx_files.media_type_of(outer_scope)
+    media_type = nginx_files.media_type_of(scope)
     constants = server.variables.constants()
     # Inside an `if`, `$1` is not converted: the `if`'s regex would replace the location's groups.
     responses = responses_of(line, constants, kind=media_type, path_regex=location_regex(block))
@@ -366,7 +367,9 @@ def _read_response(
     limits = () if keeps_clients_out else outer_scope.blocks[0].find_all("limit_except")
     methods = all_of(map(exempt_methods, limits))
     for response_where, options in responses:
-        if "refuse" not in options:
+        if "refuse" not in options or any(
+            "always" in it.words for it in block.find_all("add_header")
+        ):
             set_response_headers(server, options, scope)
         for advice in differences_of(line, options, server.listener.bind.port) if where else ():
             server.http.notes.add_for_line(line, advice)

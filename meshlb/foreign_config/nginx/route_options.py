@@ -12,6 +12,7 @@ from meshlb.core.protocols.http.placeholders import HOST
 from meshlb.foreign_config import defaults
 from meshlb.foreign_config.draft import Options, PoolDraft
 from meshlb.foreign_config.nginx import files as nginx_files
+from meshlb.foreign_config.nginx.directives import LostAccessRule
 from meshlb.foreign_config.nginx.logins import (
     AccessBranches,
     copied_auth_headers,
@@ -23,7 +24,9 @@ from meshlb.foreign_config.nginx.pools import seconds_of
 from meshlb.foreign_config.nginx.server_draft import ServerDraft
 from meshlb.foreign_config.nginx.syntax import Scope
 from meshlb.foreign_config.nginx.templates import substituted
+from meshlb.foreign_config.notes import HARMLESS
 from meshlb.foreign_config.routing import header_fields
+from meshlb.foreign_config.routing.criteria import Criterion, one_of
 from meshlb.foreign_config.routing.limits import (
     ONE_LIMIT_ADVICE,
     add_limit,
@@ -43,6 +46,20 @@ _BUFFERING_OPTIONS: Final = {
     "proxy_request_buffering": "buffer_requests",
     "proxy_buffering": "buffer_responses",
 }
+
+_UPGRADE_VALUES: Final = {
+    "upgrade": (r"\$http_upgrade", "websocket|"),
+    "connection": (
+        r"(?:keep-alive, ?)?upgrade|\$http_connection|\$\w*connection_upgrade",
+        "close|keep-alive|",
+    ),
+}
+"""For each header: patterns for the values that pass WebSockets on, and for other harmless ones."""
+_UPGRADE_ADVICE: Final = "meshlb sets this header itself, and passes all WebSockets on"
+_WEBSOCKETS: Final = one_of([Criterion("header_regex", "(?i)websocket", "Upgrade")])
+_UNDERSCORE_ADVICE: Final = (
+    "nginx copied this value from the header with hyphens, which applications now have to read"
+)
 
 ADD_HEADER_DIRECTIVES: Final = ("add_header", "more_set_headers")
 
@@ -98,6 +115,7 @@ def proxy_options(
     if module == "proxy_":
         _note_defaults(server, scope, pool)
         _set_buffering(server, scope, options)
+        _read_upgrade_headers(server, scope)
 
     access_options = {option: access[option] for _, access in branches for option in access}
     _edit_headers(server, scope, options, upstream, module, access_options)
@@ -119,6 +137,24 @@ def _note_defaults(server: ServerDraft, scope: Scope, pool: PoolDraft) -> None:
         # Trying the next backend makes a difference only if there are several.
         if not is_set and (name != "proxy_next_upstream" or pool.backends[1:]):
             server.http.defaults[default] = advice
+
+
+def _read_upgrade_headers(server: ServerDraft, scope: Scope) -> None:
+    """Note values of `Upgrade` and `Connection` that differ from those which meshlb sends."""
+    lines = {line.value.lower(): line for line in scope.peek("proxy_set_header")}
+    if "upgrade" not in lines:
+        server.http.defaults.update(defaults.NO_UPGRADE_DEFAULT)
+    for name, (for_websockets, harmless) in _UPGRADE_VALUES.items():
+        if (line := lines.get(name)) is None:
+            continue
+        values = [value for _, value in server.variables.values_of("".join(line.words[1:2]))]
+        usual = for_websockets if "upgrade" in lines else ""
+        if name == "upgrade" and values == [""]:
+            server.http.lost_rules.append(LostAccessRule(line, _UPGRADE_ADVICE, _WEBSOCKETS))
+        elif not all(re.fullmatch(f"(?i){for_websockets}|{harmless}", it) for it in values):
+            server.http.notes.add_for_line(line, _UPGRADE_ADVICE)
+        elif not any(re.fullmatch(f"(?i){usual}", value) for value in values):
+            server.http.notes.add_for_line(line, _UPGRADE_ADVICE + HARMLESS)
 
 
 def _set_buffering(server: ServerDraft, scope: Scope, options: Options) -> None:
@@ -217,6 +253,12 @@ def _edit_headers(
                 server.http.notes.add_for_line(directive, advice)
             elif trusts_proxy and "$realip_remote_addr" in directive.text:
                 server.http.notes.add_for_line(directive, _REALIP_ADDRESS_ADVICE)
+            elif (
+                "drop_underscore_headers" in server.listener.options
+                and "_" in directive.value
+                and f"$http_{directive.value}".lower() in directive.text.lower().split()
+            ):
+                server.http.notes.add_for_line(directive, _UNDERSCORE_ADVICE)
 
 
 def _apply_header_directive(options: Options, line: Directive, variables: Mapping[str, str]) -> str:

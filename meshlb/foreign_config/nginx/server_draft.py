@@ -140,7 +140,13 @@ class ServerDraft:
         # Modules and regex groups may set these variables, so access rules cannot rely on their
         # values.
         overwritten = self.http.module_variables.union(module_variables_in(self.scope.blocks[0]))
-        self.variables = Variables(self.http.maps, self.constant_variables, differing, overwritten)
+        self.variables = Variables(
+            self.http.maps,
+            self.constant_variables,
+            differing,
+            overwritten,
+            sees_underscores="drop_underscore_headers" not in self.listener.options,
+        )
 
     @property
     def constant_variables(self) -> Mapping[str, str]:
@@ -181,7 +187,7 @@ class ServerDraft:
             if sends_file or leads_to_sign_in(scope, error_page):
                 scope.usage.take_all(error_page)
 
-        features = self.features | (self.listener.options.keys() & {"tls", "tracing"})
+        features = self.features | (self.listener.options.keys() & {"compress", "tls", "tracing"})
         if (
             "tls" in features
             and self.features

@@ -53,7 +53,7 @@ _STANDARD_CLIENT_HEADER: Final = re.compile(
 _SENT_ANYWAY: Final = {
     "connection": r".*",
     "content-length": r".*",
-    "host": r"\$(?:http_)?host(?::\$\w+)?",
+    "host": r"\$(?:http_)?host(?::\$(?!proxy_port)\w+)?",
     "transfer-encoding": r".*",
     "upgrade": r".*",
     "x-forwarded-for": r"\$(?:proxy_add_x_forwarded_for|remote_addr|realip_remote_addr)",

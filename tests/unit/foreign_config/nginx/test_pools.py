@@ -50,7 +50,7 @@ def test_a_backup_behind_max_conns_is_noted() -> None:
 
 
 def test_a_socket_stays_where_it_is() -> None:
-    found = read(more="server unix:/run/gunicorn.sock fail_timeout=0;")
+    found = read(more="server unix:/run/gunicorn.sock;")
     assert backends(found)[1] == {"name": "gunicorn", "address": "unix:/run/gunicorn.sock"}
     assert not list(found.notes.lines())
 
