@@ -163,13 +163,18 @@ def _set_buffering(server: ServerDraft, scope: Scope, options: Options) -> None:
         options[option] = scope.use_value(name) != "off"
     if scope.use_value("proxy_max_temp_file_size") == "0":
         options["buffer_responses"] = False
-    if options.get("buffer_requests") and scope.use_value("client_max_body_size") == "0":
-        options["max_body"] = _UNLIMITED_BODY_BYTES
+    if options["buffer_requests"]:
+        options.setdefault("max_body", _UNLIMITED_BODY_BYTES)
 
 
 def set_limits(server: ServerDraft, options: Options, *location_chain: Scope) -> None:
     """Convert `client_max_body_size` and `limit_req` of the locations in `location_chain`."""
-    texts = [location.use_value("client_max_body_size") for location in location_chain]
+    # nginx checks `Content-Length` when it has looked a location up by its path, not by its name.
+    texts = [
+        location.use_value("client_max_body_size")
+        for location in location_chain
+        if not location.blocks[0].value.startswith("@")
+    ]
     # A route with only `files` accepts no bodies anyway.
     default_bytes = _DEFAULT_BODY_BYTES if "pool" in options else 0
     sizes = [
@@ -183,6 +188,7 @@ def set_limits(server: ServerDraft, options: Options, *location_chain: Scope) ->
         (location for location in location_chain if location.peek("limit_req")), location_chain[0]
     )
     for location in location_chain:  # Mark them as used in all locations.
+        location.use_all("client_max_body_size")
         location.use_all("limit_req")
         location.use_last("limit_req_dry_run")
     rate_limits = () if scope.use_value("limit_req_dry_run") == "on" else scope.use_all("limit_req")

@@ -154,3 +154,15 @@ def test_a_server_that_loses_an_older_tls_version_is_named() -> None:
     text = file_with("server", "listen 80; listen 443 ssl;")
     text += "server { listen 443 ssl; server_name b.test; ssl_protocols TLSv1.3; return 200; }"
     assert "needs TLS 1.3" in "".join(imported(text).notes.lines())
+
+
+@pytest.mark.parametrize(
+    ("first", "named", "limit"),
+    [("50m", "1m", "50MiB"), ("2m", "0", "2MiB"), ("0", "1m", "1024GiB")],
+)
+def test_a_named_location_does_not_change_the_limit_on_bodies(first, named, limit) -> None:
+    text = f"""server {{
+        location / {{ client_max_body_size {first}; try_files $uri @app; }}
+        location @app {{ client_max_body_size {named}; proxy_pass http://10.0.0.1; }}
+    }}"""
+    assert listener_of(imported(text))["routes"][0]["max_body"] == limit
