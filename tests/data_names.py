@@ -42,7 +42,7 @@ BY_NAME = (
     r"|.*:(AgreedFile|ClaimCounters|ClientIdentity|ShopSession)$"
 )
 NOT_DATA = (
-    r"foreign_config/|kubernetes/gateway/|.*:(NeighbourAnswer|NativeTlsCallbacks|ClientTls"
+    r"migration/|kubernetes/gateway/|.*:(NeighbourAnswer|NativeTlsCallbacks|ClientTls"
     r"|Command|Declaration|Expiry|Finding|FlowState|LimitUsage|Member|ParkedClient|Receipt"
     r"|RecentChange|ResponseHead|TunnelHistory|_ClosingTimes|_Entry|\w+Options)$"
 )

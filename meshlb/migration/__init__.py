@@ -1,10 +1,13 @@
 """Converts configurations of other proxies into one for meshlb: `meshlb import`.
 
-`convert` is the entry point. It chooses the reader for the old proxy: one of those in
-`foreign_config`, or `ingress`, which translates Kubernetes Ingress objects as a running node does.
+`convert` is the entry point. It chooses the reader for the old proxy: `haproxy`, `nginx`,
+`keepalived` or `squid`, or `ingress`, which translates Kubernetes objects as a running node does.
+A reader fills a `draft` of the new configuration, with the help of `routing` for the rules that
+match requests, and `toml_text` writes it. In this package, "the old proxy" and "the old file" are
+what is being imported, and an attribute `place` usually is a position in that file.
 
 Every line is either converted or listed in a note for the operator, except those in
-`foreign_config.no_effect`. Paths and rules keep their meaning and their order:
+`no_effect`. Paths and rules keep their meaning and their order:
 
 * nginx's `location /api` also matches `/apiary`, so it becomes `path = "/api*"`.
 * Regular expressions stay as they are, with their groups. The usual forms of `(?!…)` are

@@ -13,13 +13,7 @@ from typing import Final
 from meshlb.config.loader import parse
 from meshlb.core.configuration.common_file import FILE_BYTES_MAX
 from meshlb.errors import ConfigError
-from meshlb.foreign_config import keepalived, toml_text
-from meshlb.foreign_config.closing import add_refusals_for_lost_rules
-from meshlb.foreign_config.draft import Draft
-from meshlb.foreign_config.haproxy import sections as haproxy
-from meshlb.foreign_config.nginx import http as nginx
-from meshlb.foreign_config.notes import Notes
-from meshlb.foreign_config.source import (
+from meshlb.foreign_syntax.source import (
     STDIN,
     SourceKind,
     SourceLine,
@@ -27,9 +21,15 @@ from meshlb.foreign_config.source import (
     kind_of,
     read_text,
 )
-from meshlb.foreign_config.squid import ports as squid
+from meshlb.migration import keepalived, toml_text
+from meshlb.migration.closing import add_refusals_for_lost_rules
+from meshlb.migration.draft import Draft
+from meshlb.migration.haproxy import sections as haproxy
 from meshlb.migration.ingress import objects as ingress
+from meshlb.migration.nginx import http as nginx
+from meshlb.migration.notes import Notes
 from meshlb.migration.shared_sessions import share_sessions
+from meshlb.migration.squid import ports as squid
 from meshlb.records import dataclass
 
 _OPTION_PATH: Final = re.compile(

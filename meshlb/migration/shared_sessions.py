@@ -10,8 +10,8 @@ import math
 from collections.abc import Callable
 from typing import Final
 
-from meshlb.foreign_config.draft import KEY_FORMAT_OPTIONS, Draft, Options, PoolDraft, key_source_of
-from meshlb.foreign_config.notes import NOT_STICKY
+from meshlb.migration.draft import KEY_FORMAT_OPTIONS, Draft, Options, PoolDraft, key_source_of
+from meshlb.migration.notes import NOT_STICKY
 from meshlb.text.host_port import split_port
 
 _NOT_SHARED_ADVICE: Final = (

@@ -8,10 +8,10 @@ from collections.abc import Callable, Iterator
 from pathlib import Path, PurePath
 
 from meshlb.config.loader import parse
-from meshlb.foreign_config.source import SourceKind, UnreadableError
+from meshlb.foreign_syntax.source import SourceKind, UnreadableError
 from meshlb.migration.convert import Conversion, convert_text
-from tests.unit.foreign_config.samples import VIRTUAL_SERVER, VRRP_INSTANCE
-from tests.unit.foreign_config.squid.samples import OFFICE
+from tests.unit.migration.samples import VIRTUAL_SERVER, VRRP_INSTANCE
+from tests.unit.migration.squid.samples import OFFICE
 
 PUBLISHED = Path(__file__).parents[1] / "unit" / "migration" / "published"
 KINDS = tuple(SourceKind)

@@ -5,7 +5,7 @@ Input: the text of a file, which also serves as a key.
 
 from collections.abc import Iterator
 
-from meshlb.foreign_config.haproxy.table_dump import TableDumpError, parse_table
+from meshlb.migration.haproxy.table_dump import TableDumpError, parse_table
 
 HEAD = "# table: app, type: string, size:1024, used:1\n"
 SERVERS = "1\n# be_id be_name srv_id srv_name\n3 app 7 s1 10.0.0.1 2 0 1 1 5 1 0 2 0 0 0 0 - 80\n\n"

@@ -16,7 +16,7 @@ from meshlb.core.pins.replica import Replica
 from meshlb.core.protocols.first_bytes import NoKey, read_rdp_user
 from meshlb.core.protocols.tls.certificate_names import read_names
 from meshlb.errors import WireError
-from meshlb.foreign_config.source import SourceKind
+from meshlb.foreign_syntax.source import SourceKind
 from meshlb.migration.convert import Conversion
 from meshlb.model import BootId
 from meshlb.nameserver.messages import DnsOutcome, answer

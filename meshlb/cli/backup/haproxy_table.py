@@ -17,8 +17,8 @@ from meshlb.cli.backup.tally import Tally
 from meshlb.cli.client import AdminClient
 from meshlb.cli.exit_codes import CommandUsageError
 from meshlb.cli.identifiers import resolve_pool
-from meshlb.foreign_config.draft import to_label
-from meshlb.foreign_config.haproxy.table_dump import TableDump, TableDumpError, parse_table
+from meshlb.migration.draft import to_label
+from meshlb.migration.haproxy.table_dump import TableDump, TableDumpError, parse_table
 from meshlb.model import BackendName, PoolName
 from meshlb.text.saved_files import text_of
 from meshlb.wire.backup import PAGE_KEYS, ForeignPin, ForeignPins

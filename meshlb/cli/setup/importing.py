@@ -20,7 +20,7 @@ from meshlb.cli.exit_codes import (
 from meshlb.cli.setup.node_files import PUBLIC_MODE, PUSHED_MODE, SECRET_MODE, write_files
 from meshlb.files.foreign_paths import target_to_write
 lazy from meshlb.config import json_schema
-lazy from meshlb.foreign_config.source import SourceKind, UnreadableError
+lazy from meshlb.foreign_syntax.source import SourceKind, UnreadableError
 lazy from meshlb.migration.convert import Conversion, convert
 
 KINDS: Final = ("haproxy", "nginx", "ingress", "keepalived", "squid")

@@ -12,7 +12,7 @@ from typing import Final
 
 from meshlb.config.schema import RouteSettings
 from meshlb.config.values.kinds import HOST_PORT_OR_UNIX
-from meshlb.foreign_config.nginx.login_urls import auth_path_of, sign_in_of, with_placeholders
+from meshlb.foreign_syntax.nginx.login_urls import auth_path_of, sign_in_of, with_placeholders
 from meshlb.kubernetes.translation.annotations import Annotations
 from meshlb.kubernetes.translation.config_map import ControllerConfig
 from meshlb.kubernetes.translation.objects import (

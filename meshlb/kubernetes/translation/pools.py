@@ -6,8 +6,8 @@ from typing import Final
 from meshlb.config.schema import PoolSettings
 from meshlb.config.values.kinds import show_duration
 from meshlb.core.affinity.keys.key_kinds import KINDS
-from meshlb.foreign_config.nginx.request_parts import request_parts
-from meshlb.foreign_config.nginx.templates import sole_variable
+from meshlb.foreign_syntax.nginx.request_parts import request_parts
+from meshlb.foreign_syntax.nginx.templates import sole_variable
 from meshlb.kubernetes.translation.annotations import AS_IN_NGINX, SHARED_KEY, Annotations
 from meshlb.kubernetes.translation.objects import (
     SERVICE_UPSTREAM,

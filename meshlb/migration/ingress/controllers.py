@@ -9,7 +9,7 @@ import re
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Final, NamedTuple
 
-from meshlb.foreign_config.source import SourceLine, UnreadableError
+from meshlb.foreign_syntax.source import SourceLine, UnreadableError
 from meshlb.kubernetes.translation import other_controllers
 from meshlb.kubernetes.translation.annotations import PREFIXES, SHARED_KEY
 from meshlb.kubernetes.translation.locations import (

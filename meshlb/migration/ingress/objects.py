@@ -20,24 +20,7 @@ from typing import Final
 from meshlb.config.loader import read_users
 from meshlb.config.schema.route import CONDITIONS, FURTHER_CONDITIONS
 from meshlb.files.existence import file_exists
-from meshlb.foreign_config import defaults
-from meshlb.foreign_config.addresses import backend_address
-from meshlb.foreign_config.draft import (
-    NOT_FOUND,
-    Draft,
-    ListenerDraft,
-    LostRule,
-    Options,
-    Requests,
-    Row,
-    is_valid_option,
-    parse_number,
-    to_label,
-)
-from meshlb.foreign_config.nginx.key_variables import RequestVariables
-from meshlb.foreign_config.notes import NOT_STICKY, ROUTE_LOST
-from meshlb.foreign_config.session_keys import SHARED_KEY_ADVICE, URL_HASH_ADVICE, ForeignKey
-from meshlb.foreign_config.source import SourceLine, UnreadableError
+from meshlb.foreign_syntax.source import SourceLine, UnreadableError
 from meshlb.kubernetes.kinds import Name
 from meshlb.kubernetes.translation import other_controllers
 from meshlb.kubernetes.translation.annotations import PREFIXES, Annotations
@@ -66,9 +49,26 @@ from meshlb.kubernetes.translation.objects import (
 )
 from meshlb.kubernetes.translation.pools import HASHED_TTL
 from meshlb.kubernetes.translation.routes import TO_HTTPS
+from meshlb.migration import defaults
+from meshlb.migration.addresses import backend_address
+from meshlb.migration.draft import (
+    NOT_FOUND,
+    Draft,
+    ListenerDraft,
+    LostRule,
+    Options,
+    Requests,
+    Row,
+    is_valid_option,
+    parse_number,
+    to_label,
+)
 from meshlb.migration.ingress import controllers
 from meshlb.migration.ingress.controllers import INGRESS_NGINX, Controllers
 from meshlb.migration.ingress.yaml_nodes import YamlNode, documents
+from meshlb.migration.nginx.key_variables import RequestVariables
+from meshlb.migration.notes import NOT_STICKY, ROUTE_LOST
+from meshlb.migration.session_keys import SHARED_KEY_ADVICE, URL_HASH_ADVICE, ForeignKey
 from meshlb.model import Address
 
 HTTP_PORT: Final = 8080

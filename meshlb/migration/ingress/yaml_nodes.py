@@ -8,7 +8,7 @@ anyway.
 from collections.abc import Iterator
 from typing import Any, Final
 
-from meshlb.foreign_config.source import SourceLine, UnreadableError
+from meshlb.foreign_syntax.source import SourceLine, UnreadableError
 from meshlb.records import dataclass
 
 MERGES_MAX: Final = 20

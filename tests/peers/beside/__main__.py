@@ -7,7 +7,7 @@ import tempfile
 from collections import Counter
 from pathlib import Path
 
-from meshlb.foreign_config.source import SourceKind
+from meshlb.foreign_syntax.source import SourceKind
 from tests.peers.beside import snippets
 from tests.peers.beside.access.comparison import LET_IN, SILENT, AccessDialect, Comparison, Finding
 from tests.peers.beside.access.haproxy import HAProxyAccess

@@ -9,9 +9,9 @@ import re
 from collections.abc import Sequence
 from pathlib import Path
 
-from meshlb.foreign_config.haproxy.edits import MERGED_SLASHES_ADVICE
-from meshlb.foreign_config.source import SourceKind
+from meshlb.foreign_syntax.source import SourceKind
 from meshlb.migration.convert import Conversion
+from meshlb.migration.haproxy.edits import MERGED_SLASHES_ADVICE
 from tests.peers.beside.access.comparison import SILENT, AccessDialect, Comparison, Finding
 from tests.peers.beside.access.haproxy import TIMEOUTS, HAProxyAccess
 from tests.peers.beside.access.samples import Line, Request, Sample

@@ -5,7 +5,7 @@ import re
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
-from meshlb.foreign_config.source import SourceKind
+from meshlb.foreign_syntax.source import SourceKind
 from tests.peers.beside.trial import BACKENDS, CLIENTS, PATTERNS, Rule, Sample
 from tests.peers.harness.backends import Backend, tool
 

@@ -4,7 +4,7 @@ import random
 from collections.abc import Sequence
 from pathlib import Path
 
-from meshlb.foreign_config.source import SourceKind
+from meshlb.foreign_syntax.source import SourceKind
 from tests.peers.beside.trial import BACKENDS, CLIENTS, Rule, Sample
 from tests.peers.harness.backends import Backend, nginx_with
 

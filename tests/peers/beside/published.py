@@ -22,7 +22,7 @@ from typing import Any
 from meshlb.config import Settings, parse
 from meshlb.config.schema import ListenerSettings, PoolSettings
 from meshlb.core.protocols.http.request import RequestParser
-from meshlb.foreign_config.source import UnreadableError
+from meshlb.foreign_syntax.source import UnreadableError
 from meshlb.migration.convert import convert
 from meshlb.proxy.actions.redirect import Redirect
 from meshlb.proxy.routing.routes_from_settings import ListenerPools

@@ -20,7 +20,7 @@ from http.client import parse_headers
 from pathlib import Path
 from unittest.mock import patch
 
-from meshlb.foreign_config.source import SourceKind, UnreadableError
+from meshlb.foreign_syntax.source import SourceKind, UnreadableError
 from meshlb.migration.convert import Conversion, convert_text
 from tests.fakes.certificates import Authority
 from tests.peers.beside.access.comparison import ask, renamed

@@ -16,7 +16,7 @@ from itertools import product
 from pathlib import Path
 from typing import NamedTuple
 
-from meshlb.foreign_config.source import SourceKind
+from meshlb.foreign_syntax.source import SourceKind
 from meshlb.migration.convert import convert_text
 from tests.peers.harness import backends
 from tests.peers.harness.backends import nginx_with

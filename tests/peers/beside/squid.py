@@ -23,7 +23,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 
-from meshlb.foreign_config.source import UnreadableError
+from meshlb.foreign_syntax.source import UnreadableError
 from meshlb.migration.convert import convert
 
 KEPT = re.compile(

@@ -19,8 +19,8 @@ from http.client import HTTPConnection, HTTPException
 from itertools import combinations_with_replacement, product
 from pathlib import Path
 
-from meshlb.foreign_config.notes import NOT_STICKY
 from meshlb.migration.convert import convert
+from meshlb.migration.notes import NOT_STICKY
 from tests.peers.beside.published import LocalConfig, Machine, asked_of
 from tests.peers.harness import backends
 from tests.peers.harness.backends import Backend, nginx_with, tool

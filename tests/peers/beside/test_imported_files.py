@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from meshlb.foreign_config.source import SourceKind
+from meshlb.foreign_syntax.source import SourceKind
 from tests.peers.beside.access import samples as access
 from tests.peers.beside.access.comparison import LET_IN, AccessDialect, Comparison
 from tests.peers.beside.access.haproxy import HAProxyAccess

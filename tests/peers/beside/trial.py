@@ -19,10 +19,10 @@ from typing import Any, Protocol
 from meshlb.config import Settings, parse
 from meshlb.config.schema import PoolSettings
 from meshlb.core.protocols.http.request import RequestParser
-from meshlb.foreign_config.haproxy.edits import MERGED_SLASHES_ADVICE
-from meshlb.foreign_config.notes import Notes
-from meshlb.foreign_config.source import SourceKind, UnreadableError
+from meshlb.foreign_syntax.source import SourceKind, UnreadableError
 from meshlb.migration.convert import convert_text
+from meshlb.migration.haproxy.edits import MERGED_SLASHES_ADVICE
+from meshlb.migration.notes import Notes
 from meshlb.proxy.actions.redirect import Redirect
 from meshlb.proxy.routing.route_matching import RouteTable
 from meshlb.proxy.routing.routes_from_settings import ListenerPools

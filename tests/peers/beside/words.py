@@ -18,7 +18,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from unittest.mock import patch
 
-from meshlb.foreign_config.source import SourceKind, UnreadableError, kind_of
+from meshlb.foreign_syntax.source import SourceKind, UnreadableError, kind_of
 from meshlb.migration.convert import convert
 
 CHECKS = {

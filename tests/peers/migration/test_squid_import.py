@@ -17,7 +17,7 @@ def test_an_imported_file_allows_nothing_that_squid_refuses(tmp_path: Path) -> N
     probe = ["unshare", "--net", "--pid", "--fork", "--mount-proc", "true"]
     if subprocess.run(probe, capture_output=True, check=False).returncode:
         pytest.skip("network namespaces need root")
-    shutil.copy(ROOT / "tests/unit/foreign_config/squid/office.conf", tmp_path / "squid.conf")
+    shutil.copy(ROOT / "tests/unit/migration/squid/office.conf", tmp_path / "squid.conf")
     command = [sys.executable, "-m", "tests.peers.beside.squid", str(tmp_path)]
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stdout + done.stderr

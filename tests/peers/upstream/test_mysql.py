@@ -16,7 +16,7 @@ from meshlb.net.sockets import connecting
 from meshlb.upstream.health.probe import probe
 from tests.peers.harness.child import PATIENCE_S, REPOSITORY, wait_until
 from tests.runtime.proxy.rig import scripted
-from tests.unit.foreign_config.haproxy.samples import health
+from tests.unit.migration.haproxy.samples import health
 
 SERVER = shutil.which("mariadbd") or shutil.which("/usr/sbin/mariadbd")
 OTHER_PORT = 3307

@@ -20,7 +20,7 @@ import pytest
 
 from meshlb.config import parse
 from meshlb.config.schema import Settings
-from meshlb.foreign_config.source import UnreadableError
+from meshlb.foreign_syntax.source import UnreadableError
 from meshlb.kubernetes.kinds import INGRESSES, Name
 from meshlb.kubernetes.translation.config_map import ControllerConfig
 from tests.unit.kubernetes import ingress_nginx_model as model

@@ -12,12 +12,12 @@ from typing import Any
 import pytest
 
 from meshlb.config.loader import parse
-from meshlb.foreign_config.source import UnreadableError
+from meshlb.foreign_syntax.source import UnreadableError
 from meshlb.migration.convert import convert
 from tests.fakes.certificates import Authority
-from tests.unit.foreign_config.samples import NGINX_SERVER
 from tests.unit.migration import importing
 from tests.unit.migration.importing import imported, listener_of, whole_listener
+from tests.unit.migration.samples import NGINX_SERVER
 
 HAPROXY = importing.HAPROXY.replace("    %s\n", "")
 

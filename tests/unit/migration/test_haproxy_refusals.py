@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from meshlb.foreign_config.source import UnreadableError
+from meshlb.foreign_syntax.source import UnreadableError
 from meshlb.migration.convert import Conversion, convert
 from tests.fakes.certificates import Authority
 from tests.unit.migration.importing import ends, http_answer, imported, listener_of, served

@@ -15,13 +15,13 @@ import pytest
 
 from meshlb.config import Settings, advice, parse
 from meshlb.config.schema import ListenerSettings
-from meshlb.foreign_config.source import SourceKind, UnreadableError
+from meshlb.foreign_syntax.source import SourceKind, UnreadableError
 from meshlb.migration.convert import Conversion, convert, convert_text
 from tests.peers.harness.recipes import RECIPE_DETAILS, code
-from tests.unit.foreign_config.samples import NGINX_SERVER
 from tests.unit.migration.importing import HAPROXY, ends, http_answer, imported, served
 from tests.unit.migration.published_samples import PUBLISHED, SAMPLES, import_sample
 from tests.unit.migration.published_samples import certificate as certificate
+from tests.unit.migration.samples import NGINX_SERVER
 
 EXPECTED = re.compile(r"^#> (\S+) (\S+)$", re.MULTILINE)
 

@@ -7,8 +7,8 @@ import pytest
 
 from meshlb.config import advice, parse
 from meshlb.errors import ConfigError
-from tests.unit.foreign_config.samples import NGINX_ANNOTATION, haproxy, ingress, nginx
 from tests.unit.migration.importing import imported
+from tests.unit.migration.samples import NGINX_ANNOTATION, haproxy, ingress, nginx
 
 
 def keepalived(line: str) -> str:

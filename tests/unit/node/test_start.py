@@ -27,7 +27,7 @@ NEEDED_LATER = (
     "meshlb.admin.serve",
     "meshlb.demo",
     "meshlb.kubernetes",
-    "meshlb.foreign_config",
+    "meshlb.migration",
     "meshlb.migration",
     "meshlb.monitoring.monitor",
     "meshlb.nameserver",

@@ -7,8 +7,8 @@ from meshlb.config.schema import RouteSettings
 from meshlb.config.schema.route import ANSWER_STATUSES, REFUSALS
 from meshlb.core.expressions import path_expression_of
 from meshlb.core.networks import Networks
-from meshlb.foreign_config.nginx.parser import Directive
-from meshlb.foreign_config.nginx.templates import substituted, variables_in
+from meshlb.foreign_syntax.nginx.parser import Directive
+from meshlb.foreign_syntax.nginx.templates import substituted, variables_in
 from meshlb.kubernetes.translation.locations import URL_SCHEMES
 from meshlb.kubernetes.translation.objects import Options, RejectedError, schema_error
 from meshlb.kubernetes.translation.policy import normalise_network, redirect_to

@@ -17,7 +17,7 @@ from itertools import islice
 from pathlib import PurePosixPath
 from typing import Final, NamedTuple
 
-from meshlb.foreign_config.nginx.parser import Directive
+from meshlb.foreign_syntax.nginx.parser import Directive
 from meshlb.kubernetes.translation.annotations import Annotations
 from meshlb.kubernetes.translation.logins import LoginService
 from meshlb.kubernetes.translation.objects import Options, RejectedError

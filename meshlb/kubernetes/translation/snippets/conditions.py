@@ -5,8 +5,8 @@ from typing import Final
 
 from meshlb.config.schema import RouteSettings
 from meshlb.core.expressions import expression_of
-from meshlb.foreign_config.nginx.parser import Directive
-from meshlb.foreign_config.nginx.templates import sole_variable
+from meshlb.foreign_syntax.nginx.parser import Directive
+from meshlb.foreign_syntax.nginx.templates import sole_variable
 from meshlb.kubernetes.translation.locations import has_outer_alternative
 from meshlb.kubernetes.translation.objects import Options, schema_error
 from meshlb.kubernetes.translation.snippets.directives import UnsupportedError

@@ -4,8 +4,8 @@ import functools
 from collections.abc import Iterable, Iterator
 from typing import Final
 
-from meshlb.foreign_config.nginx.parser import Directive, parse
-from meshlb.foreign_config.source import SourceLine, UnreadableError
+from meshlb.foreign_syntax.nginx.parser import Directive, parse
+from meshlb.foreign_syntax.source import SourceLine, UnreadableError
 from meshlb.kubernetes.translation.objects import Finding, RejectedError
 
 LOCATION_SNIPPET: Final = "configuration-snippet"

@@ -6,8 +6,8 @@ from dataclasses import field
 from typing import Final
 
 from meshlb.config.schema import HeaderSettings
-from meshlb.foreign_config.nginx.parser import Directive
-from meshlb.foreign_config.nginx.templates import substituted
+from meshlb.foreign_syntax.nginx.parser import Directive
+from meshlb.foreign_syntax.nginx.templates import substituted
 from meshlb.kubernetes.translation.objects import Options, schema_error
 from meshlb.kubernetes.translation.snippets.directives import UnsupportedError
 from meshlb.records import dataclass

@@ -4,8 +4,8 @@ import re
 from typing import Final
 
 from meshlb.config.schema import RouteSettings
-from meshlb.foreign_config.nginx.login_urls import auth_path_of
-from meshlb.foreign_config.nginx.parser import Directive
+from meshlb.foreign_syntax.nginx.login_urls import auth_path_of
+from meshlb.foreign_syntax.nginx.parser import Directive
 from meshlb.kubernetes.translation.locations import matches
 from meshlb.kubernetes.translation.logins import LoginService
 from meshlb.kubernetes.translation.objects import schema_error

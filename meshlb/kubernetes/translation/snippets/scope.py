@@ -6,7 +6,7 @@ the `/internal` that it refused or redirected. So these requests are blocked.
 
 from typing import Final
 
-from meshlb.foreign_config.nginx.parser import Directive
+from meshlb.foreign_syntax.nginx.parser import Directive
 from meshlb.kubernetes.translation.objects import Options, RejectedError, may_refuse_clients
 from meshlb.kubernetes.translation.snippets import directives
 from meshlb.kubernetes.translation.snippets.conditions import if_condition, location_match, regex_of

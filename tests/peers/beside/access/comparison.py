@@ -21,9 +21,9 @@ from hashlib import sha1
 from pathlib import Path
 from typing import Any, Protocol
 
-from meshlb.foreign_config.haproxy.edits import MERGED_SLASHES_ADVICE
-from meshlb.foreign_config.source import SourceKind, UnreadableError
+from meshlb.foreign_syntax.source import SourceKind, UnreadableError
 from meshlb.migration.convert import Conversion, convert_text
+from meshlb.migration.haproxy.edits import MERGED_SLASHES_ADVICE
 from tests.peers.beside.access.samples import (
     OFFICE,
     Line,

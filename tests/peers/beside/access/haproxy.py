@@ -4,7 +4,7 @@ import random
 from collections.abc import Sequence
 from pathlib import Path
 
-from meshlb.foreign_config.source import SourceKind
+from meshlb.foreign_syntax.source import SourceKind
 from tests.peers.beside.access.samples import BALANCER, OFFICE, STRANGER, Line
 from tests.peers.harness.backends import Backend, tool
 

@@ -6,7 +6,7 @@ import pytest
 from click import ClickException
 
 from meshlb.cli.backup.haproxy_table import FILE_BYTES_MAX, read_table
-from meshlb.foreign_config.haproxy.table_dump import KEY_BYTES_MAX
+from meshlb.migration.haproxy.table_dump import KEY_BYTES_MAX
 from tests.fuzz.tables import SERVERS
 
 HEAD = "# table: app, type: string, size:1024, used:4\n"

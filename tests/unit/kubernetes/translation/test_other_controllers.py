@@ -3,8 +3,8 @@
 import pytest
 
 from meshlb.kubernetes.translation.other_controllers import exposure_advice
-from tests.unit.foreign_config.samples import INGRESS, annotated
 from tests.unit.migration.importing import imported
+from tests.unit.migration.samples import INGRESS, annotated
 
 CLOSED = """
 alb.ingress.kubernetes.io/auth-type cognito

@@ -6,10 +6,10 @@ from typing import Any
 
 import pytest
 
-from meshlb.foreign_config.source import UnreadableError
+from meshlb.foreign_syntax.source import UnreadableError
 from meshlb.migration.convert import Conversion, convert_text
-from tests.unit.foreign_config.samples import NGINX_SERVER
 from tests.unit.migration.importing import http_answer, imported, listener_of, served
+from tests.unit.migration.samples import NGINX_SERVER
 
 ALB = "alb.ingress.kubernetes.io/"
 NGINX = "nginx.ingress.kubernetes.io/"

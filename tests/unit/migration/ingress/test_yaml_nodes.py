@@ -1,6 +1,6 @@
 """Reading YAML."""
 
-from meshlb.foreign_config.source import SourceLine
+from meshlb.foreign_syntax.source import SourceLine
 from meshlb.migration.ingress.yaml_nodes import documents
 
 

@@ -20,7 +20,7 @@ from meshlb.core.protocols.http.placeholders import (
     login_url,
 )
 from meshlb.core.protocols.tls.client_identity import ClientIdentity, TlsClient
-from meshlb.foreign_config.draft import is_valid_option
+from meshlb.migration.draft import is_valid_option
 
 STARRED = [b"star%d" % number for number in range(1, 10)]
 CLIENT = TlsClient.of(b"192.0.2.7", b"0", b"")

@@ -1,8 +1,0 @@
-"""Which dollar signs are the end of a text."""
-
-from meshlb.foreign_config.body_patterns import with_pcre_end_anchors
-
-
-def test_a_literal_dollar_sign_stays() -> None:
-    literal = r"\$[]$][[:digit:]$]\Q$\E\\"
-    assert with_pcre_end_anchors(literal + "$") == literal + r"\n?$"
