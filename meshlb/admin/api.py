@@ -8,7 +8,6 @@ A view is a dataclass from `meshlb.views`, whose fields are those of a JSON obje
 docs/admin-api.md and docs/openapi.json describe the API for its users.
 """
 
-import dataclasses
 import json
 from collections.abc import Awaitable, Callable, Iterator, Mapping
 from functools import partial
@@ -46,7 +45,6 @@ from meshlb.admin.routes import (
 )
 from meshlb.errors import AdminError, UnsendableError
 from meshlb.logs.bugs import report_bug
-from meshlb.model import BackendState
 
 ROUTE_MODULES: Final = (
     backends,
@@ -74,17 +72,17 @@ ROUTES: Final = tuple(
 JSON_PIECES_PER_TIME_SLICE: Final = 200
 """How many pieces of a response are encoded before other tasks of the node may run."""
 
+VALUES_PER_PIECE_MAX: Final = 200
+"""The most values that are encoded as one piece, which takes some 50 µs."""
+
+SCALAR_TYPES: Final = frozenset((str, int, float, bool, type(None)))
+
 CLIENT_GONE: Final = 499
 """The status for a client that has disconnected, as in nginx's log. No client receives it."""
 
 ERROR_CODES_BY_STATUS: Final = {404: "not_found", 405: "method_not_allowed"}
 """The API's `code` for each error that Starlette's router raises."""
 
-SCALAR_TYPES: Final = frozenset((str, int, float, bool, type(None), BackendState))
-
-_encode_json: Final = json.JSONEncoder(
-    ensure_ascii=False, allow_nan=False, separators=(",", ":")
-).encode
 
 log = structlog.get_logger(__name__)
 
@@ -236,32 +234,45 @@ async def _json_response(result: Any, *, status: int) -> Response:
 
 def _view_to_dict(value: Any) -> Any:
     """Return the fields of a view as a dict, without copying them, and any other value as it is."""
-    if dataclasses.is_dataclass(value):
-        return {field.name: getattr(value, field.name) for field in dataclasses.fields(value)}
-    return value
+    names = getattr(value, "__dataclass_fields__", None)
+    return value if names is None else {name: getattr(value, name) for name in names}
+
+
+_encode_json: Final = json.JSONEncoder(
+    ensure_ascii=False, allow_nan=False, separators=(",", ":"), default=_view_to_dict
+).encode
 
 
 def _json_pieces(value: Any) -> Iterator[str]:
-    """Yield the JSON of a view, dict or list in pieces, each with at most one level of nesting."""
-    if isinstance(value, tuple | list):
-        separator = "["
-        for item in value:
-            yield separator
+    """Yield the JSON of a view, dict or list; each item of a large one is a piece of its own."""
+    value = _view_to_dict(value)
+    if not _is_large(value):
+        yield _encode_json(value)
+    elif isinstance(value, dict):
+        for index, (name, item) in enumerate(value.items()):
+            yield f"{',' if index else '{'}{_encode_json(name)}:"
             yield from _json_pieces(item)
-            separator = ","
-        yield "]" if value else "[]"
-        return
-    fields = _view_to_dict(value)
-    # A scalar, or an object that has only scalars, is encoded in one piece.
-    if not isinstance(fields, dict) or all(type(item) in SCALAR_TYPES for item in fields.values()):
-        yield _encode_json(fields)
-        return
-    separator = "{"
-    for name, item in fields.items():
-        yield f"{separator}{_encode_json(name)}:"
-        yield from _json_pieces(item)
-        separator = ","
-    yield "}"
+        yield "}"
+    else:
+        for index, item in enumerate(value):
+            yield "," if index else "["
+            yield from _json_pieces(item)
+        yield "]"
+
+
+def _is_large(value: object) -> bool:
+    """Return whether `value` has more than `VALUES_PER_PIECE_MAX` values, at any depth."""
+    count = 0
+    pending = [value]
+    while pending:
+        items = _view_to_dict(pending.pop())
+        if isinstance(items, dict | tuple | list):
+            count += len(items)
+            if count > VALUES_PER_PIECE_MAX:
+                return True
+            members = items.values() if isinstance(items, dict) else items
+            pending += [item for item in members if type(item) not in SCALAR_TYPES]
+    return False
 
 
 async def _on_admin_error(request: Request, error: Exception) -> Response:

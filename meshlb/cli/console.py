@@ -2,10 +2,13 @@
 
 import re
 from collections.abc import Iterator, Sequence
+from functools import partial
+from itertools import zip_longest
 from typing import Final
 
-from rich.console import Console, ConsoleOptions, RenderableType, RenderResult
-from rich.table import Table as RichTable
+from rich.cells import cell_len
+from rich.console import Console, ConsoleOptions, Group, RenderableType, RenderResult
+from rich.segment import Segment
 from rich.text import Text
 
 from meshlb.text.terminal import WIDTH_IN_A_PIPE
@@ -101,7 +104,7 @@ class TextTable:
             yield from self._rows_as_paragraphs(visible)
         else:
             visible = [*in_table, visible[-1]] if is_last_column_below else in_table
-            yield self._to_rich_table(in_table, widths)
+            yield from self._draw(console, in_table, widths)
             if is_last_column_below:
                 for row in self._rows:
                     if row[-1].plain:
@@ -126,25 +129,29 @@ class TextTable:
                 fitting.append(index)
         return sorted(fitting)
 
-    def _to_rich_table(self, visible: Sequence[int], widths: Sequence[int]) -> RichTable:
-        table = RichTable(
-            box=None,
-            pad_edge=False,
-            padding=(0, COLUMN_GAP, 0, 0),
-            header_style="bold",
-            show_header=self._has_header,
-        )
-        for index, width in zip(visible, widths, strict=True):
-            column = self._columns[index]
-            table.add_column(
-                Text(column.name),
-                justify="right" if column.is_number else "left",
-                overflow="fold",
-                width=width,
-            )
-        for row in self._rows:
-            table.add_row(*(row[index] for index in visible))
-        return table
+    def _draw(
+        self, console: Console, visible: Sequence[int], widths: Sequence[int]
+    ) -> Iterator[Segment]:
+        """Yield the lines of the table. Rich's own tables take a millisecond each."""
+        columns = [self._columns[index] for index in visible]
+        rows = [[row[index] for index in visible] for row in self._rows]
+        if self._has_header:
+            rows.insert(0, [Text(column.name, "bold") for column in columns])
+        for row in rows:
+            cells = map(partial(_lines_of, console), row, widths)
+            for line in zip_longest(*cells, fillvalue=Text()):
+                indent = 0
+                for text, column, width in zip(line, columns, widths, strict=True):
+                    spare_width = width - text.cell_len
+                    if text.plain:
+                        yield Segment(" " * (indent + spare_width * column.is_number))
+                        style = console.get_style(text.style, default="none")
+                        yield from Segment.apply_style(text.render(console), style)
+                        indent = 0 if column.is_number else spare_width
+                    else:
+                        indent += width
+                    indent += COLUMN_GAP
+                yield Segment.line()
 
     def _column_widths(self, visible: Sequence[int], max_width: int) -> list[int] | None:
         """Return the width of each column in `visible`; None if their sum exceeds `max_width`."""
@@ -156,7 +163,7 @@ class TextTable:
             if self._has_header:
                 cells.append(Text(column.name))
             unwrapped_width = max((cell.cell_len for cell in cells), default=0)
-            word_widths = (Text(word).cell_len for cell in cells for word in cell.plain.split())
+            word_widths = (cell_len(word) for cell in cells for word in cell.plain.split())
             widths.append(max(word_widths, default=0) if column.wraps else unwrapped_width)
             unwrapped_widths.append(unwrapped_width)
 
@@ -180,8 +187,16 @@ class TextTable:
                     yield Text.assemble((f"  {name} " if name else "  ", "dim"), row[index])
 
 
+def _lines_of(console: Console, cell: Text, width: int) -> Sequence[Text]:
+    """Return `cell` as lines of at most `width`."""
+    if cell.cell_len <= width and cell.plain.isprintable():
+        return [cell]
+    lines = [*cell.wrap(console, max(1, width), overflow="fold")]
+    for line in lines:
+        line.rstrip()
+    return lines
+
+
 def show(*renderables: RenderableType) -> None:
     """Print texts and tables, one below the other."""
-    stdout_console = console()
-    for renderable in renderables:
-        stdout_console.print(renderable)
+    console().print(Group(*renderables), end="")

@@ -8,6 +8,7 @@ no other node yet ("provisional").
 
 from collections.abc import Mapping, Sequence
 from http import HTTPStatus
+from itertools import chain
 
 from rich.text import Text
 
@@ -227,9 +228,8 @@ def format_pins_moved(count: int) -> str:
 
 def pools(pool_views: Sequence[PoolView], nodes: CountedNodesView) -> None:
     """Print a table for each pool, and which nodes are counted in its figures."""
-    for pool in pool_views:
-        show(pool_table(pool, nodes), *_stickiness_lines(pool.sessions))
-    show(*coverage_notes(nodes))
+    tables = ((pool_table(pool, nodes), *_stickiness_lines(pool.sessions)) for pool in pool_views)
+    show(*chain.from_iterable(tables), *coverage_notes(nodes))
 
 
 def _stickiness_lines(sessions: SessionsView | None) -> list[Text]:

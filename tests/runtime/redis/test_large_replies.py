@@ -14,8 +14,12 @@ from meshlb.model import Address
 from meshlb.redis import reply_budget
 from meshlb.redis.clients import server
 from meshlb.redis.clients.outbox import UNSENT_BYTES_MAX
+from meshlb.redis.keys.keyspace import Keyspace
+from meshlb.redis.keys.saved_values import read_page
 from meshlb.redis.protocol import resp
 from meshlb.redis.reply_budget import ReplyBudget
+from meshlb.redis.transactions.multi_key_commit import Commits
+from meshlb.wire.backup import SavedValue
 from tests.fakes.redis_client import nobody
 from tests.fakes.values import ValuesInMemory
 from tests.runtime.cluster.kit import PATIENCE_S
@@ -233,3 +237,31 @@ async def test_unread_messages_count_once_however_many_subscribers_share_them(
             assert node.held_bytes <= 24 * MIB
         has_cut_off = RedisLimit.REPLY_BUDGET in node.counters.beyond_limits
         assert has_cut_off == (channels == "abcd")
+
+
+async def test_a_blocked_client_that_has_to_wait_for_the_budget_misses_no_entry(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    async with filled(monkeypatch, ORDINARY_SHARE_BYTES=0) as node:
+        reader = await node.another_client(request("XREAD", "BLOCK", "0", "STREAMS", "stream", "$"))
+        await until(lambda: node.counters.waiting)
+        await node.client.ask("XADD", "stream", "*", "f", PAGE, "is", "new")
+        assert PAGE in await reader.read_until(b"new\r\n")
+
+
+async def test_a_used_up_budget_does_not_stop_a_flush_halfway(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    limits = {"ORDINARY_SHARE_BYTES": 0, "TURN_WAIT_S_MAX": 0}
+    async with filled(monkeypatch) as node:
+        for name, value in {**limits, "SMALL_REPLY_BYTES": 50}.items():
+            monkeypatch.setattr(reply_budget, name, value)
+        assert await node.client.ask("FLUSHALL") == b"+OK\r\n"
+        assert await node.client.ask("DBSIZE") == b":0\r\n"
+
+
+async def test_backups_never_use_up_a_budget(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(reply_budget, "ORDINARY_SHARE_BYTES", 0)
+    monkeypatch.setattr(reply_budget, "SMALL_REPLY_BYTES", 0)
+    keyspace = Keyspace(Commits(ValuesInMemory()), nobody())
+    assert await read_page(keyspace, [b"\0missing"]) == [SavedValue(b"\0missing")]
