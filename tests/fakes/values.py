@@ -83,6 +83,10 @@ class ValuesInMemory(SharedValues):
         self._is_known = not self._is_known
         return self._live(key) if self._is_known else None
 
+    def fetch_locally(self, key: bytes) -> VersionedAnswer[Value | None] | None:
+        """Know no version at once, so that tests can act between the reads of a command."""
+        return None
+
     def change_soon[T](
         self,
         key: bytes,

@@ -331,6 +331,9 @@ class SharedValues(Protocol):
         as a read, and returns the value that `change_soon` would see.
         """
 
+    def fetch_locally(self, key: bytes) -> VersionedAnswer[Value | None] | None:
+        """Return what `fetch` would, if `read_locally` knows the value; otherwise None."""
+
     def delete_hidden(self, key: bytes) -> None:
         """Permanently delete the value of `key` if it is hidden because it seems to have expired.
 

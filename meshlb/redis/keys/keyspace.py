@@ -51,7 +51,7 @@ from meshlb.redis.keys.part_keys import DATABASES as DATABASES
 from meshlb.redis.keys.parts import Parts
 from meshlb.redis.keys.stream import EntryStream
 from meshlb.redis.keys.stream_sizes import StreamUsage
-from meshlb.redis.protocol.replies import ErrorReply, Reply
+from meshlb.redis.protocol.replies import ErrorReply, Reply, size_if_simple
 from meshlb.redis.pubsub.hub import Hub
 from meshlb.redis.pubsub.payloads import Publication
 from meshlb.redis.pubsub.subscriptions import SubscribedName, SubscriptionKind
@@ -442,12 +442,30 @@ class Keyspace:
         if self.is_within_transaction or not plan.steps:
             return plan_reply(plan, await self.change_all(plan.steps))
         if plan.may_run_concurrently:
-            if len(plan.keys) == 1:
+            if len(keys := plan.keys) == 1:
                 return (await self.execute_grouped_by_key([plan]))[0]
-            read = partial(Keyspace.execute_all_or_nothing, plan=plan)
-            return await self.read_together(plan.keys, read, returns_strings=plan.returns_strings)
+            read = partial(Keyspace._read_frozen, plan=plan)
+            return await self.read_together(keys, read, returns_strings=plan.returns_strings)
         with self.account.exempt():  # Earlier batches of keys may already be deleted.
             return plan.combine_replies(await self._delete_together(dict(plan.steps)))
+
+    async def _read_frozen(self, plan: CommandPlan) -> Reply:
+        """Execute the read-only `plan` on a snapshot that has all its keys."""
+        pace = TaskPace()
+        counter = ReplyCounter()
+        replies: list[Reply] = []
+        for step in plan.steps:
+            outcome = self.try_local_read(step)
+            size_bytes = None if outcome is None else size_if_simple(outcome.reply)
+            if outcome is None or size_bytes is None:
+                replies.append(await self.change(*step))
+                await counter.add_in_slices(replies[-1], pace)
+            else:
+                self.account.charge(size_bytes)
+                counter.add_bytes(size_bytes)
+                replies.append(outcome.reply)
+            await pace.yield_if_due()
+        return plan.combine_replies(replies)
 
     async def read_together(
         self,

@@ -52,7 +52,7 @@ from meshlb.records import dataclass
 from meshlb.redis.keys.document import largest_element_bytes
 from meshlb.redis.keys.removal import delete_soon
 from meshlb.redis.keys.value_layer import ValueLayer
-from meshlb.redis.time_slices import for_each_concurrently, in_batches_by_size
+from meshlb.redis.time_slices import TaskPace, for_each_concurrently, in_batches_by_size
 from meshlb.wire.values import is_past
 
 INTENT_VERSION: Final = 16
@@ -298,6 +298,13 @@ class Commits(ValueLayer[SharedValues]):
         value = self._values.read_locally(key)
         return None if value is None or value.data.startswith(_INTENT_PREFIX) else value
 
+    def fetch_locally(self, key: bytes) -> VersionedAnswer[Value | None] | None:
+        """Return what `fetch` would, if `read_locally` knows the value; otherwise None."""
+        fetched = self._values.fetch_locally(key)
+        if fetched is None or fetched.answer is None:
+            return None
+        return None if fetched.answer.data.startswith(_INTENT_PREFIX) else fetched
+
     def peek(self, key: bytes) -> Sequence[Value]:
         """Return the value in this node's record of `key`, or both values of a write intent."""
         return _possible_values(self._values.peek(key))
@@ -444,10 +451,19 @@ class Commits(ValueLayer[SharedValues]):
         """Fetch `keys`, several at a time, until all are done or `on_fetched` raises an error."""
 
         async def fetch_one(key: bytes) -> None:
-            on_fetched(key, await self.fetch(key))
+            # The reads before this one may have renewed the node's lease.
+            on_fetched(key, self.fetch_locally(key) or await self.fetch(key))
+            await pace.yield_if_due()
 
+        pace = TaskPace()
         for batch in _in_read_batches(keys, lambda key: next(iter(self._values.peek(key)), None)):
-            await for_each_concurrently(batch, fetch_one, at_a_time=CONCURRENT_READS_MAX)
+            unknown: list[bytes] = []
+            for key in batch:
+                if (fetched := self.fetch_locally(key)) is None:
+                    unknown.append(key)
+                else:
+                    on_fetched(key, fetched)
+            await for_each_concurrently(unknown, fetch_one, at_a_time=CONCURRENT_READS_MAX)
 
     async def changed_keys(self, read_set: _ReadSet) -> list[bytes]:
         """Return the keys that have changed, or got a write intent, since `fetch` read them."""
@@ -463,8 +479,14 @@ class Commits(ValueLayer[SharedValues]):
             self._values.change_soon(key, lambda it: (it, it == value), on_answer, since=version)
 
         changed: list[bytes] = []
+        if not read_set:
+            return changed
         for batch in _in_read_batches(read_set, lambda key: read_set[key].answer):
-            answers = await self._run_all([partial(check, key) for key in batch])
+            unknown = [key for key in batch if self._values.fetch_locally(key) != read_set[key]]
+            if not unknown:
+                await trio.lowlevel.checkpoint()
+                continue
+            answers = await self._run_all([partial(check, key) for key in unknown])
             assert answers is not None, "no answer is a conflict"
             changed += [key for key in answers if key is not None]
         return changed

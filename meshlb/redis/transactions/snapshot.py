@@ -383,6 +383,11 @@ class TransactionSnapshot(ValueLayer[Commits]):
         """Return the value that a key has now within the transaction, which must have read it."""
         return self.write_set[key] if key in self.write_set else self.read_set[key].answer
 
+    def fetch_locally(self, key: bytes) -> VersionedAnswer[Value | None] | None:
+        """Return what `fetch` would, if the transaction has read `key`; otherwise None."""
+        fetched = self.read_set.get(key)
+        return fetched and VersionedAnswer(self.read_locally(key), fetched.version)
+
     def value_if_known(self, key: bytes) -> Value | None:
         """Return the value of a key if this node knows it without asking others; else None."""
         return self.read_locally(key) if key in self.read_set else self._values.read_locally(key)
