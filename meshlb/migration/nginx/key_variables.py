@@ -212,7 +212,8 @@ class UpstreamKeys:
             return distinct_keys(keys)
         # Nobody sets that cookie any more. meshlb's own replaces it if it only tells clients apart.
         if all(key in own or key.by in ("", "source-ip") for key in keys):
-            return [ForeignKey("cookie")]
+            # Clients that keep no cookies still stick by their address, if they did so before.
+            return distinct_keys([ForeignKey("cookie"), *(k for k in keys if k.by == "source-ip")])
         return distinct_keys(key.with_note(_UNSET_COOKIE_ADVICE) for key in keys)
 
     @cached_property

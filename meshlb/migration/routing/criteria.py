@@ -153,7 +153,7 @@ def _add_criterion(case: Case, new: Criterion) -> Iterator[Case]:
         if (existing.option, existing.name) != (new.option, new.name):
             continue  # They test different things.
         # The same test adds nothing, and its negation is a contradiction.
-        if replace(existing, is_positive=new.is_positive) == new:
+        if existing.value == new.value and replace(existing, is_positive=new.is_positive) == new:
             if existing.is_positive == new.is_positive:
                 yield case
             return

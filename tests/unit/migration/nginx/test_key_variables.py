@@ -77,7 +77,8 @@ OR_NEW = 'map $cookie_lb $key { default $cookie_lb; "" %s; }'
 )
 def test_a_cookie_that_nginx_makes_becomes_meshlbs_own(maps: str, line: str) -> None:
     pool, _ = pool_and_notes(KEYED % (maps, line))
-    assert [rule["by"] for rule in pool["sticky"]] == ["cookie"]
+    for_clients_without_cookies = ["source-ip"] if "$remote_addr" in maps else []
+    assert [rule["by"] for rule in pool["sticky"]] == ["cookie", *for_clients_without_cookies]
 
 
 @pytest.mark.parametrize(
