@@ -367,9 +367,7 @@ def _read_response(
     limits = () if keeps_clients_out else outer_scope.blocks[0].find_all("limit_except")
     methods = all_of(map(exempt_methods, limits))
     for response_where, options in responses:
-        if "refuse" not in options or any(
-            "always" in it.words for it in block.find_all("add_header")
-        ):
+        if "refuse" not in options or _adds_header_to_errors(block):
             set_response_headers(server, options, scope)
         for advice in differences_of(line, options, server.listener.bind.port) if where else ():
             server.http.notes.add_for_line(line, advice)
@@ -405,6 +403,10 @@ def _read_response(
         else:
             _note_lost_if(server, block, line)
     return bool(responses) and responses[0][0] == ALWAYS == methods
+
+
+def _adds_header_to_errors(block: Directive) -> bool:
+    return any(header.words[2:] == ("always",) for header in block.find_all("add_header"))
 
 
 def _responds(directive: Directive) -> bool:
