@@ -252,10 +252,9 @@ async def test_a_blocked_client_that_has_to_wait_for_the_budget_misses_no_entry(
 async def test_a_used_up_budget_does_not_stop_a_flush_halfway(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    limits = {"ORDINARY_SHARE_BYTES": 0, "TURN_WAIT_S_MAX": 0}
-    async with filled(monkeypatch) as node:
-        for name, value in {**limits, "SMALL_REPLY_BYTES": 50}.items():
-            monkeypatch.setattr(reply_budget, name, value)
+    async with filled(monkeypatch, ORDINARY_SHARE_BYTES=0) as node:
+        monkeypatch.setattr(reply_budget, "SMALL_REPLY_BYTES", 50)
+        monkeypatch.setattr(reply_budget, "TURN_WAIT_S_MAX", 0)
         assert await node.client.ask("FLUSHALL") == b"+OK\r\n"
         assert await node.client.ask("DBSIZE") == b":0\r\n"
 
