@@ -246,7 +246,8 @@ class ReplyAccount:
 
     __slots__ = ("_budget", "_counted_bytes", "_is_exempt", "_share", "_size_bytes", "_turn_in")
 
-    def __init__(self, budget: ReplyBudget) -> None:
+    def __init__(self, budget: ReplyBudget, *, is_exempt: bool = False) -> None:
+        """Open an account; with `is_exempt`, nothing is ever refused."""
         self._budget = budget
         self._size_bytes = 0
         self._counted_bytes = 0
@@ -254,7 +255,7 @@ class ReplyAccount:
         self._share = budget.ordinary
         self._turn_in: Share | None = None
         """The share whose `turn` the command has."""
-        self._is_exempt = False
+        self._is_exempt = is_exempt
 
     def charge(self, size_bytes: int) -> None:
         """Count memory that the command has taken, until `release`.

@@ -8,6 +8,7 @@ it sends no reply: the client's Redis library reconnects, and blocks again.
 
 import math
 from collections.abc import Awaitable, Callable, Collection, Iterable
+from functools import partial
 from typing import Final
 
 import trio
@@ -96,7 +97,6 @@ async def block_until_reply(
         return not client.is_connected() or (is_blocked and client.has_closed())
 
     async def attempt_unless_left(has_waited: bool) -> Reply:
-        nonlocal is_blocked
         # Further requests, such as QUIT, may hide a close from `wait_until_gone` for a moment.
         if has_left():
             return None
@@ -107,11 +107,17 @@ async def block_until_reply(
             with client_check(None), keyspace.account.exempt():
                 await undo_pop(reply)
             reply = None
+        return reply
+
+    async def attempt_with_room(has_waited: bool) -> Reply:
+        nonlocal is_blocked
+        # Repeating the whole command would restart its timeout, and move the `$` of XREAD.
+        reply = await keyspace.account.run_with_room(partial(attempt_unless_left, has_waited))
         is_blocked = True
         return reply
 
     try:
-        reply = await _retry_on_changes(client, keyspace, keys, attempt_unless_left, deadline)
+        reply = await _retry_on_changes(client, keyspace, keys, attempt_with_room, deadline)
     finally:
         WAITS_SINCE_MS.reset(context_token)
 

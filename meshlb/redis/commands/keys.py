@@ -11,6 +11,7 @@ Commands are registered with their minimum and maximum number of arguments. The 
 import os
 from bisect import bisect_left
 from collections.abc import Sequence
+from contextlib import nullcontext
 from typing import Final
 
 import trio
@@ -356,7 +357,10 @@ async def _delete_all(keyspace: Keyspace) -> None:
 
 
 async def _delete_page(keyspace: Keyspace, page: Sequence[bytes]) -> None:
-    for reply in await keyspace.change_all([KeyStep(key, _delete_without_events) for key in page]):
+    # Outside a transaction, earlier keys are already deleted, so it is too late for a refusal.
+    with nullcontext() if keyspace.is_within_transaction else keyspace.account.exempt():
+        replies = await keyspace.change_all([KeyStep(key, _delete_without_events) for key in page])
+    for reply in replies:
         if isinstance(reply, ErrorReply):
             raise CommandError(reply, limit=reply.limit)
 

@@ -174,7 +174,8 @@ class Keyspace:
         self._watchers = Watchers() if watchers is None else watchers
         self._parts = Parts(values) if parts is None else parts
         self.queue = TransactionQueue() if queue is None else queue
-        self.account = ReplyAccount(ReplyBudget()) if account is None else account
+        # The node's own work, such as a backup, has no reply whose end would release an account.
+        self.account = account or ReplyAccount(ReplyBudget(), is_exempt=True)
 
     def charging(self, account: ReplyAccount) -> Keyspace:
         """Return this database for the client that has this `account`."""
