@@ -14,7 +14,7 @@ import meshlb
 
 PACKAGE = Path(meshlb.__file__).parent
 
-SHORT_LIVED = ("cli", "demo", "migration", "migration", "testbed")
+SHORT_LIVED = ("cli", "demo", "foreign_syntax", "migration", "testbed")
 """Packages whose state ends with a command, or with the reading of a file."""
 
 _CONTAINER = r"(dict|set|list|deque|Counter|OrderedDict|defaultdict)(\[.*\])?"
