@@ -20,8 +20,7 @@ from meshlb.proxy.routing.route import Route
 WORK_MAX: Final = 2_000_000
 """The most RE2 instructions, in the worst case, for one request; further searches are timed.
 
-A search cannot be interrupted, so a single one that may need more than this is not started. The
-fast path also leaves a request to Python once the conditions of routes have read this many bytes.
+A search cannot be interrupted, so a single one that may need more than this is not started.
 """
 
 WORK_PER_EXTRA_VALUE: Final = 250

@@ -18,7 +18,6 @@ from meshlb.core.protocols.http.request import RequestParser
 from meshlb.native import is_compiled
 from meshlb.proxy.fast_path.plan import plan_of
 from meshlb.proxy.plans.steps import Do
-from meshlb.proxy.routing.regex_budget import WORK_MAX
 from meshlb.proxy.routing.routes_from_settings import ListenerPools
 from tests.peers.twins.compiled import configurations
 from tests.runtime.proxy.fast_path.traffic import (
@@ -319,7 +318,7 @@ async def test_python_routes_a_long_query_that_many_routes_would_each_read(tmp_p
         await client.say(get(b"/?%bid=98" % (b"f=red&" * 5_000)))
         assert (await client.message()).body == b"98"
         decided = rig.plane.stream_listeners[0].context.cache.decisions.callback_results
-        assert len(decided) <= WORK_MAX // 30_000 + 5
+        assert len(decided) < 25
 
 
 @pytest.mark.parametrize("page", [ok(b"<p>"), ok(b"\n<p>"), ok_chunked(b"<p>")])
