@@ -8,7 +8,6 @@ no other node yet ("provisional").
 
 from collections.abc import Mapping, Sequence
 from http import HTTPStatus
-from itertools import chain
 
 from rich.text import Text
 
@@ -228,8 +227,10 @@ def format_pins_moved(count: int) -> str:
 
 def pools(pool_views: Sequence[PoolView], nodes: CountedNodesView) -> None:
     """Print a table for each pool, and which nodes are counted in its figures."""
-    tables = ((pool_table(pool, nodes), *_stickiness_lines(pool.sessions)) for pool in pool_views)
-    show(*chain.from_iterable(tables), *coverage_notes(nodes))
+    parts: list[TextTable | Text] = []
+    for pool in pool_views:
+        parts += pool_table(pool, nodes), *_stickiness_lines(pool.sessions)
+    show(*parts, *coverage_notes(nodes))
 
 
 def _stickiness_lines(sessions: SessionsView | None) -> list[Text]:
