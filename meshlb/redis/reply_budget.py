@@ -12,7 +12,7 @@ The budget has one share for large replies and one for ordinary ones, so that cl
 whole data sets do not delay those that fetch a session or a page.
 """
 
-from collections.abc import Awaitable, Callable, Generator, Iterator
+from collections.abc import Awaitable, Callable, Generator, Iterable, Iterator
 from contextlib import contextmanager
 from typing import Final, Protocol
 
@@ -114,7 +114,7 @@ class ReplyCounter:
     def add(self, reply: Reply) -> None:
         """Count `reply` at once."""
         if not self.add_if_simple(reply):
-            for size_bytes in reply_sizes(reply):
+            for size_bytes in _sizes_unless_refused(reply):
                 self.add_bytes(size_bytes)
 
     def add_if_simple(self, reply: Reply) -> bool:
@@ -127,15 +127,25 @@ class ReplyCounter:
 
     def add_in_steps(self, reply: Reply) -> Generator[None]:
         """Count `reply`, and yield where other tasks may run."""
-        for size_bytes in reply_sizes(reply):
+        for size_bytes in _sizes_unless_refused(reply):
             self.add_bytes(size_bytes)
             yield
 
     async def add_in_slices(self, reply: Reply, pace: TaskPace) -> None:
         """Count `reply`, and let other tasks run whenever the time slice of `pace` is used up."""
-        for size_bytes in reply_sizes(reply):
+        for size_bytes in _sizes_unless_refused(reply):
             self.add_bytes(size_bytes)
             await pace.yield_if_due()
+
+
+def _sizes_unless_refused(reply: Reply) -> Iterable[int]:
+    """Return the `reply_sizes`; raise if `reply` stands for one that `within_limit` has refused.
+
+    Otherwise a transaction that reads a key and deletes it would only delete it.
+    """
+    if isinstance(reply, ErrorReply) and reply.limit is RedisLimit.REPLY:
+        raise ReplyTooLargeError
+    return reply_sizes(reply)
 
 
 def within_limit(reply: Reply) -> Reply:

@@ -106,6 +106,10 @@ TOO_LARGE = [
     "MULTI; SET changed 1; LRANGE list 0 -1; EXEC",
     "MULTI; SET changed 1; " + "".join(f"GETDEL {key};" for key in PAGES) + "EXEC",
     "MULTI;" + "LPOP list;" * 6 + "EXEC",
+    "MULTI; HMGET hash" + " f" * 6 + "; DEL hash; EXEC",
+    "MULTI; SET changed 1; SRANDMEMBER set -6; SADD set a; EXEC",
+    "MULTI; MGET" + " page0 page1" * 3 + "; DEL page0 page1; EXEC",
+    "INCR n; HMGET hash" + " f" * 6 + "; HSET hash g 1; HLEN hash",
     "WATCH a; MULTI; SET changed 1; BLMPOP 0 1 list LEFT COUNT 6; EXEC",
 ]
 
@@ -119,7 +123,7 @@ async def test_a_reply_beyond_the_limit_is_refused_and_changes_nothing(
             assert b"-ERR a reply may have at most" in replies, commands
             assert len(replies) < 1_000, commands
             assert node.counters.beyond_limits == {RedisLimit.REPLY: count}, commands
-        assert await node.client.ask("EXISTS", "changed", *PAGES) == b":6\r\n"
+        assert await node.client.ask("EXISTS", "changed", "hash", *PAGES) == b":7\r\n"
         assert await node.client.ask("LRANGE", "list", "0", "-1") == LIST, "one key is read whole"
         await until(lambda: not node.held_bytes)
 
