@@ -30,6 +30,7 @@ from meshlb.migration.nginx import http as nginx
 from meshlb.migration.notes import Notes
 from meshlb.migration.shared_sessions import share_sessions
 from meshlb.migration.squid import ports as squid
+from meshlb.migration.value_ranges import note_clamped_values
 from meshlb.records import dataclass
 
 _OPTION_PATH: Final = re.compile(
@@ -165,6 +166,7 @@ def convert_text(
     draft.finish(directory)
     # Pools in which the old proxy kept a client at the same machine get common sessions.
     share_sessions(draft)
+    note_clamped_values(draft)
     # Fail closed: refuse clients wherever an access rule could not be converted.
     add_refusals_for_lost_rules(draft, leave_open=leave_open)
     return _write_and_validate(draft, text, name, directory)

@@ -77,6 +77,9 @@ _TRACKING_ADVICE: Final = {
 
 _ADVICE: Final = advice_table(
     {
+        "delay_before_retry delay_loop nb_get_retry retry warmup": (
+            "probes have their own timing: see `interval` and `fall` of `health`"
+        ),
         "dont_track_primary": "a node always watches the interface of a floating address",
         "no_accept strict_mode": "a node accepts clients at its floating addresses",
         "notify quorum_down quorum_up": _SCRIPTS_ADVICE,
@@ -89,12 +92,8 @@ _ADVICE: Final = advice_table(
 """The advice for the keywords that are not converted."""
 
 _ANY: Final = ".*"
-_NUMBER: Final = r"[\d.]+"
-_CHECK_SETTINGS: Final = {
-    "connect_timeout delay_before_retry delay_loop nb_get_retry retry warmup": _NUMBER,
-    "virtualhost": r"\S+",
-    "alpha": "(?:on|off)?",
-}
+_NUMBER: Final = r"[0-9]*\.?[0-9]+"
+_CHECK_SETTINGS: Final = {"connect_timeout": _NUMBER, "virtualhost": r"\S+", "alpha": "(?:on|off)?"}
 _CHECK: Final = _CHECK_SETTINGS | {"connect_ip": r"\S+", "connect_port": r"\d+", "url": ""}
 _SHAPES: Final = {
     "": {
@@ -118,7 +117,7 @@ _SHAPES: Final = {
         "hysteresis quorum": "[01]",
         "ha_suspend omega": "",
         "ip_family lb_algo lb_kind lvs_method lvs_sched nat_mask protocol": r"\S+",
-        "persistence_timeout": r"\S*",
+        "persistence_timeout": r"\d{0,9}",
         "real_server sorry_server": r"\S+(?: \S+)?",
     },
     "real_server": _CHECK_SETTINGS
@@ -326,9 +325,6 @@ def _read_balancing(server: Directive, pool: PoolDraft, draft: Draft) -> None:
     if persistence is not None:
         seconds = parse_number(persistence.value)
         ttl = DEFAULT_PERSISTENCE_S if seconds is None else seconds
-        if seconds is None and persistence.words:
-            advice = f"expected a number of seconds; the `ttl` of the sticky rule is now {ttl:g} s"
-            draft.notes.add_for_line(persistence, advice)
     if ttl:
         pool.set_sticky_rules([{"by": "source-ip", "ttl": float(ttl)}])
     elif balance == "rendezvous":
@@ -397,17 +393,17 @@ def _read_health(
             statuses = ",".join(word for line in url.find_all("status_code") for word in line.words)
             health = pool.options.get("health", {})
             if "path" in health and is_valid_option("pool.*.health.status", statuses):
+                if health.get("status", statuses) != statuses:
+                    advice = "all servers now have to answer with this: see `health.status`"
+                    draft.notes.add(url.place, f"status_code {statuses}", advice)
                 health["status"] = statuses
 
     for check in real_server.find_all("HTTP_GET", "TCP_CHECK"):
         health = pool.options.setdefault("health", {})
         text = _value_of("connect_timeout", check, real_server, server)
-        is_valid = re.fullmatch(r"[0-9.]+", text) and is_valid_option(
-            "pool.*.health.timeout", f"{text}s"
-        )
-        seconds = text if is_valid else _CHECK_TIMEOUT_S
+        seconds = float(text) if re.fullmatch(_NUMBER, text) else 0
         # The pool has one time-out for all its backends, so the longest is used.
-        health["timeout"] = max(float(seconds), health.get("timeout", 0))
+        health["timeout"] = max(seconds or _CHECK_TIMEOUT_S, health.get("timeout", 0))
         connect_ip = check.find_last("connect_ip")
         is_udp = _value_of("protocol", server).lower() == "udp"  # See `_keep_tcp_checks`.
         if connect_ip and connect_ip.value != real_server.value and not is_udp:

@@ -180,6 +180,11 @@ REDIRECT_PREFIX_ADVICE: Final = (
     "to add the `strip_prefix` of a route to redirects, set its `map_locations = true`; for other "
     "changes, applications find the scheme in X-Forwarded-Proto, and the host in Host"
 )
+KEPT_QUERY_ADVICE: Final = "the query now stays as the client sent it"
+LONG_PAUSE_ADVICE: Final = (
+    "a backend may now pause within a message only for `timeouts.idle` of the listener: set "
+    "`stream_timeout` of the pool"
+)
 NO_RATE_LIMIT_ADVICE: Final = "meshlb cannot limit this rate"
 NO_CACHE_ADVICE: Final = "meshlb does not cache responses"
 ONE_BACKEND_ADVICE: Final = "meshlb sends each request to one backend"

@@ -17,6 +17,7 @@ from meshlb.config.schema.table import Table
 from meshlb.config.values.kinds import ValueKind
 from meshlb.foreign_syntax.source import SourceLine, printable
 from meshlb.migration.draft import HASHED_TTL_S, Draft, ListenerDraft, PoolDraft, Row
+from meshlb.migration.value_ranges import nearest_allowed
 
 _BARE_KEY: Final = re.compile(r"[A-Za-z0-9_-]+", re.ASCII)
 _ESCAPES: Final = {'"': '\\"', "\\": "\\\\", "\n": "\\n", "\t": "\\t"}
@@ -166,8 +167,7 @@ def _toml_value(kind: Any, value: Any) -> str:
         case bool():
             return str(value).lower()
         case int() | float() if isinstance(kind, ValueKind) and kind.value_range is not None:
-            minimum, maximum = kind.value_range
-            return kind.show(min(max(value, minimum), maximum))
+            return kind.show(nearest_allowed(value, kind))
         case int():
             return str(value)
         case _:

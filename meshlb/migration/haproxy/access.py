@@ -26,7 +26,7 @@ from meshlb.migration.routing.expressions import path_regex_condition
 _RULE_SET: Final = re.compile(
     r"(quic-initial)|(tcp-request connection)|(tcp-request session)|(tcp-request content)|(block)|"
     r"(http-request)|(stats http-request)|(req\w+)|(redirect)|(use_backend|default_backend)|"
-    r"(tcp-response content|http-(?:after-)?response|rsp\w+)"
+    r"(tcp-response content)|(http-response)|(rsp\w+)|(http-after-response)"
 )
 """Has a group for each set of rules, in the order in which HAProxy evaluates them."""
 
@@ -71,6 +71,11 @@ def rule_phase_of(line: Line) -> int:
 def rules_in_evaluation_order(lines: Iterable[Line]) -> list[Line]:
     """Return the rules among `lines`, in the order in which HAProxy evaluates them."""
     return sorted(filter(rule_phase_of, lines), key=rule_phase_of)
+
+
+def runs_last(line: Line) -> bool:
+    """Return whether a rule follows the `http-response` rules of all sections, wherever it is."""
+    return line.words[0] == "http-after-response"
 
 
 def action_of(line: Line) -> str:

@@ -26,7 +26,7 @@ from meshlb.migration.haproxy.fields import PLACEHOLDER_EXPRESSIONS
 from meshlb.migration.haproxy.rules import NO_LOGIN_REQUIRED, RuleLogin, Target
 from meshlb.migration.haproxy.syntax import CONDITION, Line, last_line
 from meshlb.migration.haproxy.users import User
-from meshlb.migration.notes import ROUTE_LOST, Notes
+from meshlb.migration.notes import KEPT_QUERY_ADVICE, ROUTE_LOST, Notes
 from meshlb.migration.words import UsedWords
 
 _DIRECT_RESPONSE_SHAPE: Final = (
@@ -43,6 +43,8 @@ _REDIRECT_SHAPE: Final = (
     + CONDITION
 )
 """The words that `direct_response_options` and `redirect_options` convert, or add a note on."""
+
+_UNCONVERTED_REDIRECT_OPTION: Final = re.compile(r"append-slash|\w+-(?:query|cookie(?:-fmt)?)")
 
 _STATUS_KEYWORDS: Final = ("status", "deny_status")
 """The keywords that are followed by a status code."""
@@ -156,16 +158,13 @@ def redirect_options(line: Line, notes: Notes) -> Options:
         location = location.replace("%%", "%")
     if not is_valid_option("listener.*.routes.*.redirect", location):
         return {}
-    for word in (
-        "append-slash",
-        "clear-cookie",
-        "drop-query",
-        "keep-query",
-        "set-cookie",
-        "set-cookie-fmt",
-    ):
+    if line.words[0] == "redirect" and "%[" in next_word[kind]:
+        notes.add_for_line(line, "HAProxy sent `%[…]` as plain text here; check the new address")
+    elif next_word[kind].endswith("%[path]"):
+        notes.add_for_line(line, KEPT_QUERY_ADVICE)
+    for word in filter(_UNCONVERTED_REDIRECT_OPTION.fullmatch, words):
         # `drop-query` has no effect on a `location`.
-        if word in words and (word != "drop-query" or kind != "location"):
+        if word != "drop-query" or kind != "location":
             advice = "a route redirects to the same path and query, and cannot do this in addition"
             notes.add(line.place, f"{line.text}: {word}", advice)
 
@@ -210,12 +209,10 @@ def stats_page_of(
             case ("auth", credentials, *_) if ":" in credentials:
                 name, _, password = credentials.partition(":")
                 users.add(User(name, password, is_plain=True, place=line.place))
-            case ("admin", *_):
-                notes.add_for_line(line, "the page is read-only here: use `meshlb drain` instead")
             case other if other != ("enable",):
                 continue  # Any other line stays unused, and so gets its note elsewhere.
         # The line counts as converted only for this section, which `lines` identifies.
-        used.take(line, r"^stats (?:enable|(?:auth|uri) \S+|(?:admin|realm) .+)", at=lines)
+        used.take(line, r"^stats (?:enable|(?:auth|uri) \S+|realm .+)", at=lines)
     source_line = stats[0].place
     uri_line = last_line(stats, "stats", "uri")
     if serves and uri_line and path not in (uri_line.words[-1], DEFAULT_STATS_URI):

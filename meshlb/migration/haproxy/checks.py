@@ -281,6 +281,7 @@ def _read_http_check(check: Line, lines: Sequence[Line], health: Options, notes:
         or "path" not in request
         # The request is computed by a log-format expression.
         or any(word.endswith("-lf") or "%[" in word for line in send_lines for word in line.words)
+        or any(re.search(r" hdr \S+ \S*%[{A-Za-z]", line.text) for line in send_lines)
         or re.search(r"\n\r?\n.", "".join(version))  # A body follows the version and the headers.
         or not all(
             is_valid_option(f"pool.*.health.{option}", value) for option, value in request.items()

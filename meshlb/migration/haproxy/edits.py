@@ -36,6 +36,7 @@ from meshlb.migration.haproxy.syntax import (
     Line,
     unset_variables_in,
 )
+from meshlb.migration.notes import KEPT_QUERY_ADVICE
 from meshlb.migration.routing import header_fields
 from meshlb.migration.routing.criteria import (
     ALWAYS,
@@ -74,6 +75,11 @@ _UNANCHORED_ADVICE: Final = (
 _NO_REWRITE_ADVICE: Final = (
     "meshlb cannot convert this pattern, so the path stays as it is: see `rewrite` of a route"
 )
+
+_changes_query: Final = re.compile(
+    r"http-request set-(?:(?:uri|pathq) \S*%\[path[],]|path \S*%\[pathq)"
+).match
+"""Matches a rewrite that drops the query, or repeats it."""
 
 
 @dataclass(slots=True)
@@ -170,6 +176,8 @@ class ListenerEdits:
                 self.conditions.note_test_after_edit(line, section)
             if any(re.search(r"\{\d\}", options.get("rewrite", "")) for _, options in conversions):
                 self.draft.notes.add_for_line(line, MERGED_SLASHES_ADVICE)
+            if conversions and _changes_query(line.text):
+                self.draft.notes.add_for_line(line, KEPT_QUERY_ADVICE)
             follows_rewrite = True
             for rewritten_paths, options in conversions:
                 if options.get("strip_prefix") != "":  # An empty prefix would change nothing.
@@ -217,14 +225,16 @@ class ListenerEdits:
         if backend is not self.frontend and not any(self.header_edit(*it) for it in backend_rules):
             return  # The caller compares the frontend's rules with each other only once.
         # A response passes the backend's rules first.
-        for keyword, rules in (
-            ("http-request", [*frontend_rules, *backend_rules]),
-            ("http-response", [*backend_rules, *frontend_rules]),
+        response_rules = [*backend_rules, *frontend_rules]
+        response_rules.sort(key=lambda pair: access.runs_last(pair[0]))
+        for keywords, rules in (
+            (("http-request",), [*frontend_rules, *backend_rules]),
+            (("http-response", "http-after-response"), response_rules),
         ):
             # For each header, the cases of its edits so far, with (precedence in meshlb, value).
             edits_by_name: dict[str, CaseIndex[tuple[int, str]]] = {}
             for rule, section in rules:
-                edit = self.header_edit(rule, section) if rule.words[0] == keyword else None
+                edit = self.header_edit(rule, section) if rule.words[0] in keywords else None
                 if not edit:
                     continue
                 action, name, value = edit

@@ -10,7 +10,7 @@ from typing import Final
 
 from meshlb.core.protocols.http.placeholders import CLIENT, HOST, REQUEST_ID, USER
 from meshlb.migration.haproxy.conditions import ConditionContext
-from meshlb.migration.haproxy.syntax import CONDITION, Line, unset_variables_in
+from meshlb.migration.haproxy.syntax import CONDITION, Line, unset_variables_in, word_after
 from meshlb.migration.routing.client_certificates import FIELD_BY_HAPROXY_SAMPLE
 
 PLACEHOLDER_EXPRESSIONS: Final = {
@@ -86,9 +86,8 @@ def header_edit_of(
             action = "set_request"
             name = "Host"
             value = new.partition(":")[2].strip()
-        case ("option", "forwardfor", *arguments) if "header" in arguments[:-1]:
+        case ("option", "forwardfor", *arguments) if name := word_after(arguments, "header"):
             action = "set_request"
-            name = arguments[arguments.index("header") + 1]
             value = "%[src]"
         case ("unique-id-header", name, *_):
             action = "set_request"

@@ -31,7 +31,7 @@ from meshlb.migration.haproxy.syntax import (
     last_line,
     timeout_of,
 )
-from meshlb.migration.notes import NOT_STICKY, ROUTE_LOST
+from meshlb.migration.notes import HARMLESS, LONG_PAUSE_ADVICE, NOT_STICKY, ROUTE_LOST
 from meshlb.migration.routing.criteria import Case, TooManyCasesError, to_route_options
 from meshlb.migration.words import UsedWords
 
@@ -141,6 +141,13 @@ def _set_idle_timeouts(
         if line := last_line(frontend.lines, "timeout", "client"):
             advice = "`timeouts.idle` also limits pauses in responses, so it has the longer time"
             draft.notes.add_for_line(line, advice)
+    for backend in backends:
+        line = last_line(backend.lines, "timeout", "server")
+        if line and (timeout_of([line], "server") or 0) > max(idle_s, IDLE_S_MAX):
+            draft.notes.add_for_line(line, LONG_PAUSE_ADVICE)
+    if keep_alive_s > max(idle_s, IDLE_S_MAX):
+        advice = "idle clients are closed after `timeouts.idle`, and connect again" + HARMLESS
+        draft.notes.add(listener.place, "timeout http-keep-alive", advice)
 
     # Without `timeout tunnel`, HAProxy ends a silent tunnel at the client's or the server's
     # time-out, whichever is shorter.

@@ -147,7 +147,7 @@ _UNCONVERTED_ARGUMENTS: Final = {
     r"http-reuse never": "clients share idle connections to backends, except after NTLM",
     r"option forwardfor .*(?:except|if-none)": "list the proxies in front in `trusted_proxies`",
     r"(?i)(?:http-response replace-\w+|rspi?rep) \^?location\b": REDIRECT_PREFIX_ADVICE,
-    r"stats (?:admin|scope)": "the page shows all pools, and changes nothing",
+    r"stats (?:admin|scope)": "the page shows all pools, and is read-only: see `meshlb drain`",
     r"stick (?:on|match) .* (?:if|unless) ": "stickiness applies to every request of a pool",
     r"timeout (?!(?:check|client|connect|http-request|server|tunnel) )": NO_COUNTERPART,
 }

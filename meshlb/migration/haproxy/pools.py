@@ -202,23 +202,15 @@ class _PoolReader:
         default_params: dict[str, str] = {}
         servers: list[tuple[Line, dict[str, str]]] = []
         for line in self.lines:
-            if line.words[0] == "default-server":
-                default_params = _merge_params(default_params, parse_server_params(line.words[1:]))
-            elif line.words[0] == "server" and len(line.words) > 2:
-                servers.append(
-                    (line, _merge_params(default_params, parse_server_params(line.words[3:])))
-                )
-            elif line.words[0] == "server-template" and len(line.words) > 3:
-                # HAProxy makes a server of each address of the name; meshlb makes one backend.
-                words = ("server", line.words[1], *line.words[3:])
-                servers.append(
-                    (
-                        Line(line.place, words),
-                        _merge_params(default_params, parse_server_params(line.words[4:])),
-                    )
-                )
-            else:
-                continue
+            match line.words:
+                case ("default-server", *words):
+                    default_params = _merge_params(default_params, parse_server_params(words))
+                # A template has a server for each address of the name; meshlb makes one backend.
+                case ("server", name, host, *words) | ("server-template", name, _, host, *words):
+                    params = _merge_params(default_params, parse_server_params(words))
+                    servers.append((Line(line.place, ("server", name, host, *words)), params))
+                case _:
+                    continue
             self.global_state.used.take_all(line)  # `_read_parameters` accounts for each one.
 
         self._read_proxy_tlvs(servers)
@@ -408,6 +400,9 @@ class _PoolReader:
         options = self.pool.options
         if "h2" in (params.get("proto"), params.get("alpn")):
             options["protocol"] = "h2"
+        elif "ssl" in params and "h2" in params.get("alpn", "").split(","):
+            advice = 'backends now get HTTP/1.1: set `protocol = "h2"` if they need it, as for gRPC'
+            self.notes.add(line.place, f"alpn {params['alpn']} of a server", advice)
         if "ssl" not in params:
             return
 
@@ -686,11 +681,9 @@ class _PoolReader:
 
     def _note_cookie(self, line: Line, arguments: Sequence[str]) -> None:
         """Add notes on attributes of HAProxy's cookie that meshlb's lacks."""
-        for word in _UNSUPPORTED_COOKIE_OPTIONS:
+        for word, advice in _UNSUPPORTED_COOKIE_OPTIONS.items():
             if word in arguments:
-                self.notes.add(
-                    line.place, f"{line.text}: {word}", _UNSUPPORTED_COOKIE_OPTIONS[word]
-                )
+                self.notes.add(line.place, f"{line.text}: {word}", advice)
         if "secure" in arguments and not self.global_state.has_tls:
             advice = (
                 "the cookie becomes `Secure` once `trusted_proxies` lists the proxy that "

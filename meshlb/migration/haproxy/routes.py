@@ -477,7 +477,9 @@ class ListenerRoutes:
                 self._add_direct_response(
                     line, section, allow_rules, at_stats if is_for_stats else precondition
                 )
-            elif allow_rules and access.tests_affected_by(line):
+            elif allow_rules and (
+                access.tests_affected_by(line) or self._edits.header_edit(line, section)
+            ):
                 self.draft.notes.add_for_line(line, "an earlier `allow` no longer skips this line")
 
         if stats and self.is_http:

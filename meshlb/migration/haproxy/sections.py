@@ -22,6 +22,7 @@ from meshlb.migration.haproxy.access import (
     advice_on,
     may_refuse,
     rule_phase_of,
+    runs_last,
     tests_affected_by,
 )
 from meshlb.migration.haproxy.answers import error_pages_of
@@ -209,6 +210,7 @@ class _Reader:
             cancelled = {line.words[1:] for line in lines if line.words[:2] == ("no", "option")}
             inherited = [line for line in inherited if line.words not in cancelled]
             lines = [*without_replaced_check_rules(inherited, lines), *lines]
+            lines.sort(key=runs_last)
             if is_defaults:
                 latest_defaults = lines
                 if section.name:

@@ -16,7 +16,6 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-from meshlb.config.schema.tls import VERIFY_DEPTH_MAX
 from meshlb.foreign_syntax.nginx.parser import Directive
 from meshlb.foreign_syntax.nginx.templates import sole_variable, variables_in
 from meshlb.foreign_syntax.source import SourceKind, SourceLine
@@ -404,7 +403,7 @@ def client_verification_options(scope: Scope, directory: Path) -> Options:
     if mode == "optional":
         options["client_verify"] = mode
     if (depth := parse_number(scope.use_value("ssl_verify_depth") or "1")) is not None:
-        options["client_verify_depth"] = min(depth, VERIFY_DEPTH_MAX)
+        options["client_verify_depth"] = depth
     if crl_file := scope.use_value("ssl_crl"):
         options["client_crl"] = str(directory / crl_file)
     return options

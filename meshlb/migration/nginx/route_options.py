@@ -12,7 +12,7 @@ from meshlb.core.protocols.http.placeholders import HOST
 from meshlb.foreign_syntax.nginx.parser import Directive
 from meshlb.foreign_syntax.nginx.templates import substituted
 from meshlb.migration import defaults
-from meshlb.migration.draft import Options, PoolDraft
+from meshlb.migration.draft import IDLE_S_MAX, Options, PoolDraft
 from meshlb.migration.nginx import files as nginx_files
 from meshlb.migration.nginx.directives import LostAccessRule
 from meshlb.migration.nginx.logins import (
@@ -24,7 +24,7 @@ from meshlb.migration.nginx.logs import trace_option
 from meshlb.migration.nginx.pools import seconds_of
 from meshlb.migration.nginx.server_draft import ServerDraft
 from meshlb.migration.nginx.syntax import Scope
-from meshlb.migration.notes import HARMLESS
+from meshlb.migration.notes import HARMLESS, LONG_PAUSE_ADVICE
 from meshlb.migration.routing import header_fields
 from meshlb.migration.routing.criteria import Criterion, one_of
 from meshlb.migration.routing.limits import (
@@ -213,6 +213,8 @@ def _read_timeouts(server: ServerDraft, scope: Scope, pool: PoolDraft, module: s
         if (seconds := seconds_of(scope.use_value(f"{module}{name}"))) is not None:
             # A location that passes `Upgrade` on has long timeouts for the sake of its WebSockets.
             server.listener.raise_idle_timeouts(seconds, only_tunnels="upgrade" in header_names)
+            if seconds > IDLE_S_MAX and "upgrade" not in header_names:
+                server.http.notes.add_for_line(scope.peek(f"{module}{name}")[-1], LONG_PAUSE_ADVICE)
 
 
 def _edit_headers(

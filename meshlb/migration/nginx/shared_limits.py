@@ -6,17 +6,12 @@ highest limit wins.
 """
 
 from collections.abc import Iterable
-from typing import Final
 
 from meshlb.config.schema.auth import AuthSettings
 from meshlb.config.schema.pool import PoolSettings
 from meshlb.migration.draft import Draft, Options
 from meshlb.migration.nginx.pools import seconds_of
 from meshlb.migration.nginx.syntax import Scope
-from meshlb.migration.notes import HARMLESS
-
-_CONNECT_S_MAX: Final = 60
-"""The highest `connect_timeout`. A longer time gets a note."""
 
 
 def shared_limit(limits: Iterable[float | None], default: float) -> float | None:
@@ -41,9 +36,6 @@ class PoolTimeouts:
         `module` is the prefix of the directives, `proxy_` or `grpc_`.
         """
         self.raise_to(pool, "connect_timeout", scope.use_value(f"{module}connect_timeout"))
-        for line in scope.peek(f"{module}connect_timeout"):
-            if (seconds_of(line.value) or 0) > _CONNECT_S_MAX:
-                self._draft.notes.add_for_line(line, f"backends have a minute to accept{HARMLESS}")
         self.raise_to(pool, "response_timeout", scope.use_value(f"{module}read_timeout"))
 
     def raise_to(self, pool: str, option: str, time: str) -> None:

@@ -189,9 +189,13 @@ class Acls:
 
     def _values_of(self, line: SquidLine) -> Iterator[str]:
         """Yield the values and flags of an `acl` line. A word in quotes names a file of values."""
-        for word in line.words[2:]:
+        words = iter(line.words[2:])
+        for word in words:
             if word.startswith(('"', "'")):
                 yield from self._source.read_values(word.strip("\"'"))
+                if ignored := " ".join(words):
+                    advice = "Squid ignored the values after a file; left out"
+                    self._source.notes.add(line.place, ignored, advice)
             elif re.match(r"-[a-zA-Z](?:=|$)|--\w", word) and word not in _FLAGS:
                 raise ValueError(f"the flag `{word}` is not converted")
             elif word.startswith("parameters(") or "${" in word:

@@ -11,7 +11,7 @@ from meshlb.migration.keepalived import DEPTH_MAX, FILES_MAX
 from tests.unit.migration.samples import VIRTUAL_SERVER, VRRP_INSTANCE
 
 ADDRESSES = 'addresses = ["10.0.0.101/24", "2001:db8::1/64", "10.0.0.102"]'
-OTHERS = ("instead of the client's", "has the weight 0")
+OTHERS = ("instead of the client's", "has the weight 0", "probes have their own timing")
 
 
 def read(text: str) -> Conversion:
@@ -38,7 +38,7 @@ def test_a_virtual_server_becomes_a_listener_and_a_pool() -> None:
         "backend": [{"name": "10.0.1.1", "address": "10.0.1.1:3306", "weight": 3}],
     }
     notes = [*found.notes.lines()]
-    assert [any(other in note for note in notes) for other in OTHERS] == [True, True]
+    assert [any(other in note for note in notes) for other in OTHERS] == [True] * len(OTHERS)
     assert len(notes) == len(OTHERS)
 
 
@@ -272,3 +272,9 @@ def test_nopreempt_is_converted_where_keepalived_obeys_it(
     assert ("# There: preempt = false\n" in found.text) == is_converted
     notes = [line for line in found.notes.lines() if "preempt" in line]
     assert [note in line for line in notes] == ([True] if note else [])
+
+
+def test_servers_that_expect_different_statuses_get_a_note() -> None:
+    server = "real_server 10.0.1.%d 80 { HTTP_GET { url { path /\nstatus_code %d } } }\n"
+    found = read(f"virtual_server 10.0.0.9 80 {{\n{server % (1, 200)}{server % (2, 401)}}}")
+    assert "status_code 401: all servers" in "".join(found.notes.lines())

@@ -26,7 +26,7 @@ def listener(rule: str) -> dict[str, Any]:
         ("redirect prefix https://new.example", "https://new.example"),
         ("redirect location https://new.example", "https://new.example/"),
         ("redirect location https://new.example/a", "https://new.example/a"),
-        ("redirect location /new?%[query]", "/new{query}"),
+        ("http-request redirect location /new?%[query]", "/new{query}"),
         ("http-request redirect location https://%[hdr(host)]%[pathq]", "https://{host}"),
     ],
 )

@@ -6,7 +6,6 @@ from typing import Any
 
 import pytest
 
-from meshlb.config.schema.tls import VERIFY_DEPTH_MAX
 from meshlb.foreign_syntax.nginx.parser import Directive
 from meshlb.foreign_syntax.source import SourceLine
 from meshlb.migration.convert import Conversion
@@ -144,10 +143,10 @@ def test_the_slow_start_of_a_server_becomes_that_of_the_pool() -> None:
     assert "slow_start" not in tomllib.loads(read(" slow_start=0").text)["pool"]["app"]
 
 
-def test_a_huge_verify_depth_becomes_the_largest_that_a_listener_takes() -> None:
-    start, text = SourceLine("nginx.conf", 1), "ssl_verify_client on; ssl_verify_depth 9999;"
+def test_the_verify_depth_becomes_that_of_the_listener() -> None:
+    start, text = SourceLine("nginx.conf", 1), "ssl_verify_client on; ssl_verify_depth 9;"
     scope = Scope((Directive(start, "server", (), Files(Notes(), Path()).read(text, start)),))
-    assert client_verification_options(scope, Path())["client_verify_depth"] == VERIFY_DEPTH_MAX
+    assert client_verification_options(scope, Path())["client_verify_depth"] == 9
 
 
 def server_scope(text: str) -> Scope:

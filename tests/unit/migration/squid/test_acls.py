@@ -36,3 +36,11 @@ def test_users_of_whom_only_some_ignore_case_are_not_converted(tmp_path, lines):
 def test_a_domain_of_numbers_matches_the_end_of_an_address():
     found = imported(f"{PORT}acl x dstdomain -n .0.2\nhttp_access deny x{ALLOW}")
     assert listener_of(found)["access"] == [CLOSED | {"host_regex": [r"(^|\.)0\.2$"]}, OPEN]
+
+
+def test_values_after_a_file_allow_nothing_as_in_squid(tmp_path):
+    (tmp_path / "staff").write_text("10.0.0.1\n")
+    acl = f'acl x src 10.0.0.2 "{tmp_path}/staff" 10.0.0.3 "{tmp_path}/guests"'
+    found = imported(f"{PORT}{acl}\nhttp_access allow x\n")
+    assert listener_of(found)["access"] == [OPEN | {"from": ["10.0.0.2/32", "10.0.0.1/32"]}]
+    assert found.notes.has_losses
