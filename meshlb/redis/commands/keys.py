@@ -12,6 +12,7 @@ import os
 from bisect import bisect_left
 from collections.abc import Sequence
 from contextlib import nullcontext
+from itertools import compress
 from typing import Final
 
 import trio
@@ -28,6 +29,7 @@ from meshlb.redis.keys.changes import (
     KeyChange,
     KeyOutcome,
     KeyStep,
+    UniformSteps,
     read_only_plan,
     with_expiry,
 )
@@ -67,19 +69,16 @@ def _key_count_planner(change: KeyChange, *, is_read: bool) -> Planner:
     """Return a planner that applies `change` to each key, and counts the replies that are 1."""
 
     def plan(arguments: Request) -> CommandPlan:
-        # As in Redis, `EXISTS a a` counts the key twice, but `DEL a a` only once.
-        count_by_key = dict.fromkeys(arguments, 0)
-        for key in arguments:
-            count_by_key[key] = count_by_key[key] + 1 if is_read else 1
+        if len(arguments) == 1:
+            return CommandPlan([KeyStep(arguments[0], change)], may_run_concurrently=is_read)
+        steps = UniformSteps(arguments, change)
 
         def add_up(replies: Sequence[Reply]) -> Reply:
-            return sum(
-                count for count, reply in zip(count_by_key.values(), replies, strict=True) if reply
-            )
+            found = {*compress(steps.distinct_keys, replies)}
+            # As in Redis, `EXISTS a a` counts the key twice, but `DEL a a` only once.
+            return sum(map(found.__contains__, arguments)) if is_read else len(found)
 
-        return CommandPlan(
-            [KeyStep(key, change) for key in count_by_key], add_up, may_run_concurrently=is_read
-        )
+        return CommandPlan(steps, add_up, may_run_concurrently=is_read)
 
     return plan
 

@@ -14,10 +14,13 @@ the same document only reads.
 
 from collections.abc import Sequence
 from functools import partial
+from itertools import chain
+from operator import itemgetter
 from typing import Final, NamedTuple
 
 from meshlb.redis.commands.table import MANY, CommandTable, Planner
 from meshlb.redis.commands.types.elements import store_plan
+from meshlb.redis.in_steps import Steps, consume, dict_in_steps, list_in_steps, sorted_in_steps
 from meshlb.redis.keys.changes import (
     SYNTAX_ERROR,
     WRONG_TYPE,
@@ -25,6 +28,7 @@ from meshlb.redis.keys.changes import (
     CommandPlan,
     KeyOutcome,
     KeyStep,
+    PausableChange,
     read_only_plan,
     transaction_plan,
 )
@@ -37,7 +41,7 @@ from meshlb.redis.protocol.options import options_in
 from meshlb.redis.protocol.replies import VALUE_OVERHEAD_BYTES, ErrorReply, Reply
 from meshlb.redis.protocol.resp import Request
 from meshlb.redis.reply_budget import ReplyCounter, within_limit
-from meshlb.redis.time_slices import TaskPace
+from meshlb.redis.time_slices import TaskPace, run_in_time_slices
 
 COMMANDS: Final = CommandTable()
 
@@ -66,20 +70,22 @@ class _SortOptions(NamedTuple):
         """Whether to sort at all; a BY pattern without a star, such as `BY nosort`, skips that."""
         return self.by_pattern is None or b"*" in self.by_pattern
 
-    def elements_of(self, document: Document | None) -> list[bytes]:
+    def elements_of(self, document: Document | None) -> Steps[list[bytes]]:
         """Return all elements of the key, in the order that they keep if sorting is skipped."""
         content = None if document is None else document.content
         match content:
             case None:
                 return []
             case Scores():
-                elements = [name for _, name in content.in_order()]
+                items = [*content.in_order()]  # Other commands use that order during a pause.
+                elements = yield from list_in_steps(name for _, name in items)
             case SetMembers():
                 content.load_with_pauses()  # A large set loads its members only on demand.
                 # A set has no order of its own; as in Redis, a stored result gets a defined one.
-                elements = [*content] if self.store_key is None else sorted(content)
+                needs_order = self.store_key is not None and not self.needs_sorting
+                elements = yield from (sorted_in_steps if needs_order else list_in_steps)(content)
             case ListItems():
-                elements = [*content]
+                elements = yield from list_in_steps(content.lazily())
             case _:
                 raise CommandError(WRONG_TYPE)
         if self.is_descending and not self.needs_sorting:
@@ -88,11 +94,13 @@ class _SortOptions(NamedTuple):
 
     def sort_and_limit(
         self, elements: Sequence[bytes], weights: Sequence[Reply]
-    ) -> Sequence[bytes]:
+    ) -> Steps[Sequence[bytes]]:
         """Sort `elements` by their `weights`, and return those that LIMIT selects."""
         if self.needs_sorting:
-            pairs = zip(map(self._sort_key, weights), elements, strict=True)
-            elements = [element for _, element in sorted(pairs, reverse=self.is_descending)]
+            keyed = yield from sorted_in_steps(map(self._sort_key, weights, elements))
+            if self.is_descending:
+                keyed.reverse()
+            elements = yield from list_in_steps(map(itemgetter(-1), consume(keyed)))
         start = max(0, self.limit_offset)
         stop = None if self.limit_count < 0 else start + self.limit_count
         selected = elements[start:stop]
@@ -100,15 +108,15 @@ class _SortOptions(NamedTuple):
             ReplyCounter().add_bytes(VALUE_OVERHEAD_BYTES * len(selected) * len(self.get_patterns))
         return selected
 
-    def _sort_key(self, text: Reply) -> tuple[float, bytes]:
-        """Return the value by which a weight is compared; `text` is None for a missing key."""
+    def _sort_key(self, text: Reply, element: bytes) -> tuple[float | bytes, ...]:
+        """Return the weight `text` in comparable form, and then `element`; None is no weight."""
         text_or_empty = text if isinstance(text, bytes) else b""
         if self.is_alphabetic:
             # The number puts a missing weight before every string, even the empty one.
-            return float(isinstance(text, bytes)), text_or_empty
+            return float(isinstance(text, bytes)), text_or_empty, element
         return score(
             text_or_empty or b"0", "ERR One or more scores can't be converted into double"
-        ), b""
+        ), element
 
 
 def _parse_options(arguments: Request, *, may_store: bool) -> _SortOptions:
@@ -148,19 +156,19 @@ def _sort_planner(*, may_store: bool) -> Planner:
         if uses_other_keys:
             return transaction_plan([options.key], partial(_sort_in_transaction, options))
 
-        def sort_own_key(document: Document | None, now_ms: int) -> KeyOutcome:
-            elements = options.elements_of(document)
-            selected = options.sort_and_limit(elements, elements)
+        def sort_own_key(document: Document | None, now_ms: int) -> Steps[KeyOutcome]:
+            elements = yield from options.elements_of(document)
+            selected = yield from options.sort_and_limit(elements, elements)
             # No pattern has a star here, so each pattern except `#` yields null.
-            values = [
+            values = yield from list_in_steps(
                 element if get_pattern == ELEMENT_PATTERN else None
                 for element in selected
                 for get_pattern in options.get_patterns
-            ]
+            )
             may_repeat = len(options.get_patterns) > 1
             return KeyOutcome(document, within_limit(values) if may_repeat else values)
 
-        return read_only_plan(options.key, sort_own_key, reads_all_elements=True)
+        return read_only_plan(options.key, PausableChange(sort_own_key), reads_all_elements=True)
 
     return plan
 
@@ -169,18 +177,18 @@ async def _sort_in_transaction(options: _SortOptions, keyspace: Keyspace) -> Rep
     """Execute a SORT that reads other keys or stores its result; `keyspace` is a snapshot."""
     elements: list[bytes] = []
 
-    def read_elements(document: Document | None, now_ms: int) -> KeyOutcome:
-        elements[:] = options.elements_of(document)
+    def read_elements(document: Document | None, now_ms: int) -> Steps[KeyOutcome]:
+        elements[:] = yield from options.elements_of(document)
         return KeyOutcome(document, None)
 
-    await keyspace.change(options.key, read_elements)  # This only reads.
+    await keyspace.change(options.key, PausableChange(read_elements))  # This only reads.
     weight_pattern = (
         options.by_pattern
         if options.by_pattern is not None and options.needs_sorting
         else ELEMENT_PATTERN
     )
     weights = await _look_up_pattern(keyspace, weight_pattern, elements)
-    selected = options.sort_and_limit(elements, weights)
+    selected = await run_in_time_slices(options.sort_and_limit(elements, weights))
 
     # Each GET pattern gives a column, and the reply lists the values element by element.
     columns = []
@@ -189,15 +197,18 @@ async def _sort_in_transaction(options: _SortOptions, keyspace: Keyspace) -> Rep
     for pattern in options.get_patterns:
         columns.append(await _look_up_pattern(keyspace, pattern, selected))
         await counter.add_in_slices(columns[-1], pace)
-    values = [value for row in zip(*columns, strict=True) for value in row]
+    values = await run_in_time_slices(
+        list_in_steps(chain.from_iterable(zip(*columns, strict=True)))
+    )
     if options.store_key is None:
         return values
 
-    # A list cannot hold null, so a missing value is stored as an empty string.
-    items = ListItems(value if isinstance(value, bytes) else b"" for value in values)
-    return await keyspace.execute(
-        store_plan([], options.store_key, lambda: ListItems(items), "sortstore")
-    )
+    def make_list() -> Steps[ListItems]:
+        # A list cannot hold null, so a missing value is stored as an empty string.
+        items = (value if isinstance(value, bytes) else b"" for value in values)
+        return ListItems((yield from list_in_steps(items)))
+
+    return await keyspace.execute(store_plan([], options.store_key, make_list, "sortstore"))
 
 
 async def _look_up_pattern(
@@ -226,15 +237,16 @@ async def _look_up_pattern(
         # A key of another type than the pattern expects is treated as missing.
         return KeyOutcome(document, content if isinstance(content, bytes) and not arrow else None)
 
-    key_by_element = {element: prefix + element + suffix for element in elements}
-    replies = await keyspace.change_all(
-        [KeyStep(key, read_value) for key in key_by_element.values()]
-    )
+    named_steps = ((it, KeyStep(prefix + it + suffix, read_value)) for it in elements)
+    step_by_element = await run_in_time_slices(dict_in_steps(named_steps))
+    replies = await keyspace.change_all([*step_by_element.values()])
     for reply in replies:
         if isinstance(reply, ErrorReply):
             raise CommandError(reply, limit=reply.limit)
-    value_by_element = dict(zip(key_by_element, replies, strict=True))
-    return [value_by_element[element] for element in elements]
+    value_by_element = await run_in_time_slices(
+        dict_in_steps(zip(step_by_element, replies, strict=True))
+    )
+    return await run_in_time_slices(list_in_steps(map(value_by_element.get, elements)))
 
 
 for _name, _may_store in (("SORT", True), ("SORT_RO", False)):

@@ -537,7 +537,10 @@ class ChangeAttempt:
         self._stored.frees_space = self._adds_no_data
         await self._parts.store(self.key, new_parts, self._stored)
         self._new_parts = new_parts
-        elements.adopt_parts(new_parts)  # type: ignore[arg-type]  # built by their own `plan_parts`
+        if isinstance(elements, Elements) and elements.division is None:
+            elements.move_all_to(cast("PartRewrite", new_parts))
+        else:
+            elements.adopt_parts(new_parts)  # type: ignore[arg-type]  # from their `plan_parts`
         return True
 
 

@@ -7,13 +7,15 @@ step several times, so the step must not read a clock: the time is passed in.
 """
 
 from abc import ABC, abstractmethod
-from collections.abc import Awaitable, Callable, Collection, Generator, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Collection, Generator, Iterable, Iterator, Sequence
 from functools import partial
+from itertools import repeat
 from types import FunctionType
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, overload
 
 from meshlb.errors import RedisLimit, RefusalError
 from meshlb.records import dataclass
+from meshlb.redis.in_steps import Steps, without_pauses
 from meshlb.redis.keys.document import Content, Document, HashFields, SetMembers
 from meshlb.redis.keys.elements import Elements, MissingError
 from meshlb.redis.keys.list_items import ListItems
@@ -131,6 +133,34 @@ class KeyStep(NamedTuple):
     change: KeyChange
 
 
+class UniformSteps(Sequence[KeyStep]):
+    """The steps that apply one change to each of several distinct keys, as for MGET.
+
+    Each is built when it is used, as a request may name hundreds of thousands of keys.
+    """
+
+    __slots__ = ("_change", "distinct_keys")
+
+    def __init__(self, keys: Iterable[bytes], change: KeyChange) -> None:
+        self.distinct_keys = [*dict.fromkeys(keys)]
+        self._change = change
+
+    def __len__(self) -> int:
+        return len(self.distinct_keys)
+
+    def __iter__(self) -> Iterator[KeyStep]:
+        return map(KeyStep, self.distinct_keys, repeat(self._change))
+
+    @overload
+    def __getitem__(self, index: int) -> KeyStep: ...
+    @overload
+    def __getitem__(self, index: slice) -> Sequence[KeyStep]: ...
+    def __getitem__(self, index: int | slice) -> KeyStep | Sequence[KeyStep]:
+        if isinstance(index, slice):
+            return UniformSteps(self.distinct_keys[index], self._change)
+        return KeyStep(self.distinct_keys[index], self._change)
+
+
 def require_transaction(document: Document | None, now_ms: int) -> KeyOutcome:
     """Raise a `SeveralKeysError`, as the `KeyChange` of commands that need a transaction."""
     raise SeveralKeysError
@@ -175,6 +205,8 @@ class CommandPlan(NamedTuple):
     @property
     def keys(self) -> Sequence[bytes]:
         """All keys that the command names, without repetition."""
+        if type(self.steps) is UniformSteps and self.transaction is None:
+            return self.steps.distinct_keys
         transaction_keys = self.transaction.keys if self.transaction else ()
         return [*dict.fromkeys([*(key for key, _ in self.steps), *transaction_keys])]
 
@@ -249,6 +281,40 @@ class SteppedChange(ABC):
     def __call__(self, document: Document | None, now_ms: int) -> KeyOutcome:
         """Raise an error: such a change is never called directly, but through `steps_of`."""
         raise AssertionError("this change must be run through `steps_of`")
+
+
+class PausableChange(SteppedChange):
+    """A `KeyChange` that may go through many elements, and so is a generator; see `in_steps`.
+
+    The generator starts again after a `MissingError`, and may be abandoned wherever it yields. So
+    it must not have changed the document by then.
+    """
+
+    def __init__(self, change: Callable[[Document | None, int], Steps[KeyOutcome]]) -> None:
+        self._change = change
+
+    def steps(
+        self, document: Document | None, now_ms: int, clock_ms: Clock
+    ) -> Generator[MissingError | None, None, KeyOutcome]:
+        """Apply the change, and return its outcome."""
+        while True:
+            try:
+                return (yield from self._change(document, now_ms))
+            except MissingError as missing:
+                yield missing
+
+    def __call__(self, document: Document | None, now_ms: int) -> KeyOutcome:
+        """Apply the change without pauses, as a script's command has to."""
+        return without_pauses(self._change(document, now_ms))
+
+    def if_quick(self, document: Document | None, now_ms: int) -> KeyOutcome | None:
+        """Return the outcome if the change takes a single step; otherwise None."""
+        try:
+            next(self._change(document, now_ms))
+        except StopIteration as stop:
+            outcome: KeyOutcome = stop.value
+            return outcome
+        return None
 
 
 def is_script(change: KeyChange) -> bool:
@@ -360,6 +426,18 @@ def read_plan[C: Content](
         return KeyOutcome(document, make_reply(empty if content is None else content))
 
     return read_only_plan(key, change, reads_all_elements=preload is None)
+
+
+def long_read_plan[C: Content](
+    key: bytes, empty: C, make_reply: Callable[[C], Steps[Reply]]
+) -> CommandPlan:
+    """Return a plan like `read_plan` with `ON_DEMAND`, for a reply that is built in steps."""
+
+    def change(document: Document | None, now_ms: int) -> Steps[KeyOutcome]:
+        content = content_of(document, type(empty))
+        return KeyOutcome(document, (yield from make_reply(empty if content is None else content)))
+
+    return read_only_plan(key, PausableChange(change))
 
 
 def write_plan[E: (HashFields, SetMembers, Scores, ListItems)](

@@ -12,11 +12,13 @@ large, `plan_parts` merges them into new parts; the caller stores these, and cal
 """
 
 from bisect import bisect_right
-from collections.abc import Callable, Collection, Generator, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Generator, Iterable, Mapping, Sequence
+from itertools import starmap
 from random import Random
 from typing import Any, Final, NamedTuple, Self
 from zlib import crc32
 
+from meshlb.redis.in_steps import Steps, consume, list_in_steps, sorted_in_steps
 from meshlb.redis.time_slices import in_batches
 
 INLINE_BYTES_MAX: Final = 16 * 1024
@@ -416,13 +418,14 @@ class Elements[V](dict[bytes, V]):
         # Apply the pending changes and deletions to copies of those parts.
         updated_contents: dict[bytes, dict[bytes, Any]] = {}
         for part, old_content in division.part_contents(parts_to_rewrite).items():
-            yield
             content = updated_contents[part] = dict(old_content)
-            for name in changed_by_part[part]:
-                if name in inline:
-                    content[name] = inline[name]
-                else:
-                    content.pop(name, None)
+            for batch in in_batches(changed_by_part[part]):
+                yield
+                for name in batch:
+                    if name in inline:
+                        content[name] = inline[name]
+                    else:
+                        content.pop(name, None)
 
         # Build the new list of parts. Adjacent parts that are rewritten form a group, whose
         # elements are merged and then split again into parts of similar size.
@@ -441,8 +444,7 @@ class Elements[V](dict[bytes, V]):
             group.update(updated_contents[part])
             group_part_count += 1
             if next_part not in updated_contents or group_part_count == MERGED_PARTS_MAX:
-                for piece_start, piece in _split_by_hash(group, group_start):
-                    yield
+                for piece_start, piece in (yield from _split_by_hash(group, group_start)):
                     new_starts.append(piece_start)
                     new_names.append(new_name())
                     new_contents[new_names[-1]] = piece
@@ -455,6 +457,16 @@ class Elements[V](dict[bytes, V]):
         return PartRewrite(
             self.parts, PartList(new_starts, new_names), new_contents, merged_elements
         )
+
+    def move_all_to(self, rewrite: PartRewrite) -> None:
+        """Adopt the first parts of a key, which were planned from exactly these elements.
+
+        Unlike `adopt_parts`, this leaves nothing loaded that would have to be compared with them.
+        """
+        assert self.division is None
+        count = len(self)
+        self.clear()
+        self.attach_parts(Division(rewrite.after, rewrite.contents.get), count)
 
     def adopt_parts(self, rewrite: PartRewrite) -> None:
         """Switch to the parts of `rewrite`, which the caller has stored.
@@ -522,30 +534,34 @@ def _choose_parts_to_rewrite(
 
 def _split_by_hash[V](
     elements: Mapping[bytes, V], range_start: int
-) -> Iterator[tuple[int, dict[bytes, V]]]:
-    """Split `elements` by hash into pieces of similar size; yield (start of hash range, piece).
+) -> Steps[list[tuple[int, dict[bytes, V]]]]:
+    """Split `elements` by hash into pieces of similar size, each as (start of hash range, piece).
 
     The first piece's range starts at `range_start`.
     """
-    sizes = {name: _size_bytes(name, value) for name, value in elements.items()}
-    total_bytes = sum(sizes.values())
+    sizes = yield from list_in_steps(starmap(_size_bytes, elements.items()))
+    total_bytes = sum(sizes)
     piece_count = max(1, -(-total_bytes // PART_BYTES_MAX))  # The double negation rounds up.
     target_bytes = total_bytes / piece_count
+    pieces: list[tuple[int, dict[bytes, V]]] = []
     piece: dict[bytes, V] = {}
     filled_bytes = 0
     previous_hash = range_start
-    for element_hash, name in sorted([(crc32(name), name) for name in elements]):
+    by_hash = yield from sorted_in_steps(zip(map(crc32, elements), elements, sizes, strict=True))
+    for element_hash, name, size_bytes in consume(by_hash):
         # Elements with the same hash have to stay in one piece.
         if filled_bytes >= target_bytes and element_hash != previous_hash:
-            yield range_start, piece
+            pieces.append((range_start, piece))
+            yield
             range_start = element_hash
             piece = {}
             filled_bytes = 0
         piece[name] = elements[name]
-        filled_bytes += sizes[name]
+        filled_bytes += size_bytes
         previous_hash = element_hash
     if piece:
-        yield range_start, piece
+        pieces.append((range_start, piece))
+    return pieces
 
 
 def _size_bytes(name: bytes, value: object) -> int:

@@ -33,6 +33,7 @@ import trio
 
 from meshlb.core.consensus.value import KEY_BYTES_MAX, Change, Value
 from meshlb.errors import MeshlbError, RedisLimit, ValuesError
+from meshlb.redis.in_steps import list_in_steps
 from meshlb.redis.keys.attempts import FETCH_TRIES_MAX, ChangeAttempt, NeedsTask, decode_undivided
 from meshlb.redis.keys.changes import (
     DELETED_BY_NAME,
@@ -42,6 +43,7 @@ from meshlb.redis.keys.changes import (
     KeyChange,
     KeyOutcome,
     KeyStep,
+    PausableChange,
     SeveralKeysError,
 )
 from meshlb.redis.keys.document import Content, Document, DocumentError, holds_string
@@ -64,7 +66,7 @@ from meshlb.redis.reply_budget import (
     ReplyRefusedError,
     ReplyTooLargeError,
 )
-from meshlb.redis.time_slices import TaskPace, for_each_concurrently
+from meshlb.redis.time_slices import TaskPace, for_each_concurrently, run_in_time_slices
 from meshlb.redis.transactions.abandoned_commits import end_abandoned_commits
 from meshlb.redis.transactions.multi_key_commit import Commits
 from meshlb.redis.transactions.point_in_time import (
@@ -483,14 +485,15 @@ class Keyspace:
         """
         if isinstance(self.values, TransactionSnapshot) or len(keys) == 1:
             return await read(self)
-        stored_keys = [self._stored_key(key) for key in keys]
+        stored_keys = await run_in_time_slices(list_in_steps(map(self._stored_key, keys)))
         tries_left = FETCH_TRIES_MAX
         while True:
             count_value = self._value_counter(returns_strings=returns_strings)
-            snapshot = self._with(
-                await read_at_one_moment(self.values, self.queue, stored_keys, count_value)
-            )
+            snapshot = self.begin()
             assert isinstance(snapshot.values, TransactionSnapshot)
+            await read_at_one_moment(
+                self.values, self.queue, stored_keys, count_value, snapshot.values.preload
+            )
             try:
                 return await read(snapshot)
             except CommandError:
@@ -674,18 +677,20 @@ class Keyspace:
         """Execute a read-only `step` immediately on this node's copy, and return its outcome.
 
         None means that the step has to go through consensus: this node is not certain of the value,
-        the key does not exist, or the step fails, needs parts or changes the key. The caller has to
-        `publish_events` the events of the outcome.
+        the key does not exist, or the step fails, needs parts, takes long or changes the key. The
+        caller has to `publish_events` the events of the outcome.
         """
         value = self.values.read_locally(self._key_prefix + step.key)
         if value is None:
             return None
         try:
             document = self._parts.cache.decoded(self._key_prefix + step.key, value)
-            outcome = step.change(document, self.clock_ms())
+            change = step.change
+            apply = change.if_quick if type(change) is PausableChange else change
+            outcome = apply(document, self.clock_ms())
         except CommandError, DocumentError, MissingError, ReplyRefusedError:
             return None  # The caller falls back to consensus, which handles the error.
-        return outcome if outcome.document is document else None
+        return outcome if outcome is not None and outcome.document is document else None
 
     def change_soon(
         self, step: KeyStep, on_done: Callable[[KeyOutcome | NeedsTask | Exception], None]

@@ -13,7 +13,7 @@ removes their items from the value.
 
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Collection, Generator, Iterable, Iterator, Mapping, Sequence
-from itertools import accumulate, pairwise, takewhile
+from itertools import accumulate, chain, pairwise, takewhile
 from typing import Final, NamedTuple, Self
 
 from meshlb.redis.keys.elements import FindPart, MissingError, PartContent, contents_of
@@ -138,6 +138,11 @@ class ListItems:
             *middle[max(0, start - starts[first_part]) : max(0, stop - starts[first_part])],
             *self.right[max(0, start - starts[-1]) : max(0, stop - starts[-1])],
         ]
+
+    def lazily(self) -> Iterator[bytes]:
+        """Return an iterator over all items without a copy; the list must not change meanwhile."""
+        contents = self.part_contents(self.parts.names)
+        return chain(self.left, *(contents[name].values() for name in self.parts.names), self.right)
 
     def indexes_of(self, wanted: bytes, *, from_left: bool, examined_max: int = 0) -> Iterator[int]:
         """Yield the indexes of the items that equal `wanted`; read each part only when it is due.

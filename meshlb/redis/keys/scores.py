@@ -11,11 +11,12 @@ elements. A set's `division` describes its parts, and is None if it has none.
 
 from collections.abc import Callable, Generator, Iterable, Mapping, Sequence
 from inspect import GEN_CLOSED, getgeneratorstate
-from itertools import zip_longest
+from itertools import chain
 from typing import Final, Self
 
 from sortedcontainers import SortedList
 
+from meshlb.redis.in_steps import sorted_in_steps
 from meshlb.redis.keys.elements import (
     PARTS_AT_ONCE_MAX,
     Division,
@@ -234,24 +235,17 @@ class Ranking:
     def _sort_parts(
         self, division: Division, contents: Mapping[bytes, PartContent]
     ) -> Generator[None]:
-        """Rebuild the order from the `contents` of all parts, by a merge sort that can be paused.
+        """Rebuild the order from the `contents` of all parts, in steps.
 
         The result lacks the changes that are only in the key's own value.
         """
-        runs: list[Sequence[ScoredElement]] = []
-        for content in contents.values():
-            runs.append(sorted(zip(content.values(), content.keys(), strict=True)))
-            yield
-        while len(runs) > 1:  # Python merges two sorted lists in linear time.
-            pairs = [*zip_longest(runs[::2], runs[1::2], fillvalue=())]
-            runs = []
-            for one, other in pairs:
-                runs.append(sorted([*one, *other]))
-                yield
-
-        self._items = SortedList(*runs)
+        items = chain.from_iterable(zip(it.values(), it, strict=True) for it in contents.values())
+        in_order = yield from sorted_in_steps(items)
+        yield
+        self._items = SortedList(in_order)
         self._unfinished_work = None
         # The order now matches a set that has these parts and no other changes.
         self._latest_set = Scores().attach_parts(
             Division(division.parts, contents.get), len(self._items)
         )
+        yield

@@ -1,7 +1,8 @@
 """The replies of commands as Python values, and their encoding in RESP2 and RESP3."""
 
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from itertools import batched, chain, islice
+from types import NoneType
 from typing import Any, Final, NamedTuple, Self
 
 from meshlb.errors import RedisLimit
@@ -108,6 +109,8 @@ SHORT_REPLY_BYTES: Final = 256 * 1024
 
 VALUE_OVERHEAD_BYTES: Final = 16
 """The approximate size of a value in an encoded reply, in addition to its bytes."""
+
+_PLAIN_KINDS: Final = frozenset({bytes, int, float, NoneType})
 
 
 class LongReply(NamedTuple):
@@ -252,9 +255,18 @@ def _encoded_parts(reply: Reply, dialect: ReplyDialect) -> Iterator[bytes]:
 
 
 def _encoded_items(batch: Sequence[Any], dialect: ReplyDialect) -> Iterator[bytes]:
-    """Yield the encoded replies in `batch`; as one piece if all are short strings."""
-    if {*map(type, batch)} == {bytes} and sum(map(len, batch)) <= PIECE_BYTES:
+    """Yield the encoded replies in `batch`; as one piece if all are short and not nested."""
+    kinds = {*map(type, batch)}
+    if kinds == {bytes} and sum(map(len, batch)) <= PIECE_BYTES:
         yield b"".join(map(resp.bulk, batch))
+    elif kinds <= _PLAIN_KINDS and sum(len(it) for it in batch if type(it) is bytes) <= PIECE_BYTES:
+        encoders: dict[type, Callable[[Any], bytes]] = {
+            bytes: resp.bulk,
+            int: resp.integer,
+            float: dialect.float,
+            NoneType: lambda _: dialect.null,
+        }
+        yield b"".join([encoders[type(item)](item) for item in batch])
     else:
         for item in batch:
             yield from _encoded_parts(item, dialect)

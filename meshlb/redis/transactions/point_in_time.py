@@ -101,14 +101,19 @@ def _divide_by_size(keys: Sequence[bytes], sizes: Mapping[bytes, int]) -> list[S
 
 
 async def read_at_one_moment(
-    commits: Commits, queue: TransactionQueue, keys: Sequence[bytes], count_value: CountValue
-) -> ValuesByKey:
-    """Return the values of the distinct stored `keys`, however often others change them.
+    commits: Commits,
+    queue: TransactionQueue,
+    keys: Sequence[bytes],
+    count_value: CountValue,
+    on_batch: Callable[[ValuesByKey], None],
+) -> None:
+    """Read the distinct stored `keys`, however often others change them.
+
+    `on_batch` gets the values of each batch that was read at one moment; see `in_atomic_batches`.
 
     Raises:
         ValuesError: a key cannot be read.
     """
-    found: ValuesByKey = {}
     sizes: dict[bytes, int] = {}
 
     async def read_batch(batch: Sequence[bytes]) -> bool:
@@ -116,11 +121,10 @@ async def read_at_one_moment(
         values = await reader.without_locks(CHECKS_MAX)
         if values is None:
             values = await reader.with_locks(queue, sizes)
-        found.update(values or {})
+        on_batch(values or {})
         return values is not None
 
     await in_atomic_batches(keys, read_batch, sizes)
-    return found
 
 
 class BatchReader:

@@ -13,11 +13,21 @@ atomically.
 import math
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
+from itertools import chain
 from typing import Any, Final, NamedTuple
 
 from meshlb.redis.clients.client import ClientState
 from meshlb.redis.commands.table import MANY, CommandTable
 from meshlb.redis.commands.types.elements import store_plan
+from meshlb.redis.in_steps import (
+    Steps,
+    consume,
+    dict_in_steps,
+    for_each_batch,
+    list_in_steps,
+    sorted_in_steps,
+    without_pauses,
+)
 from meshlb.redis.keys.changes import (
     SYNTAX_ERROR,
     WRONG_TYPE,
@@ -25,6 +35,7 @@ from meshlb.redis.keys.changes import (
     CommandPlan,
     KeyOutcome,
     KeyStep,
+    PausableChange,
 )
 from meshlb.redis.keys.document import Document, SetMembers
 from meshlb.redis.keys.keyspace import Keyspace
@@ -34,7 +45,7 @@ from meshlb.redis.protocol.options import options_in
 from meshlb.redis.protocol.replies import ErrorReply, MapReply, Reply, SetReply
 from meshlb.redis.protocol.resp import Request
 from meshlb.redis.reply_budget import ReplyCounter
-from meshlb.redis.time_slices import TaskPace
+from meshlb.redis.time_slices import TaskPace, run_in_time_slices
 
 COMMANDS: Final = CommandTable()
 
@@ -48,25 +59,32 @@ the second reads the smallest key, and the third looks up its elements in the ot
 type _ElementMap = dict[bytes, Any]
 """The elements of a key, each with its score; the members of a plain set have None instead."""
 
-type _SetOperation = Callable[[Sequence[_ElementMap]], _ElementMap]
+type _SetOperation = Callable[[Sequence[_ElementMap]], Steps[_ElementMap]]
 """Combines the elements of several keys: their union, intersection or difference."""
 
 
-def _union(sources: Sequence[_ElementMap]) -> _ElementMap:
-    union: _ElementMap = {}
-    for source in sources:
-        union.update(source)
-    return union
+def _union(sources: Sequence[_ElementMap]) -> Steps[_ElementMap]:
+    return dict_in_steps(chain.from_iterable(source.items() for source in sources))
 
 
-def _intersection(sources: Sequence[_ElementMap]) -> _ElementMap:
-    first, *others = sorted(sources, key=len)
-    return {name: first[name] for name in first if all(name in other for other in others)}
+def _intersection(sources: Sequence[_ElementMap]) -> Steps[_ElementMap]:
+    result, *others = sorted(sources, key=len)
+    for other in others:
+        result = yield from dict_in_steps(result.items(), other.__contains__)
+        yield
+    return result
 
 
-def _difference(sources: Sequence[_ElementMap]) -> _ElementMap:
-    first, *others = sources
-    return {name: first[name] for name in first if not any(name in other for other in others)}
+def _difference(sources: Sequence[_ElementMap]) -> Steps[_ElementMap]:
+    result, *others = sources
+    for other in others:
+        result = yield from dict_in_steps(result.items(), partial(_lacks, other))
+        yield
+    return result
+
+
+def _lacks(elements: _ElementMap, name: bytes) -> bool:
+    return name not in elements
 
 
 _OPERATIONS: Final = {"UNION": _union, "INTER": _intersection, "DIFF": _difference}
@@ -94,7 +112,7 @@ class _SourceReader:
     def pending_steps(self) -> list[KeyStep]:
         """Return a step for each key of which elements are still to be read."""
         return [
-            KeyStep(key, partial(self._read, key))
+            KeyStep(key, PausableChange(partial(self._read, key)))
             for key in self._elements_or_size
             if self._is_unread(key)
         ]
@@ -106,12 +124,12 @@ class _SourceReader:
         """
 
         def step_of_later_round(key: bytes) -> KeyStep:
-            def read_if_unread(document: Document | None, now_ms: int) -> KeyOutcome:
+            def read_if_unread(document: Document | None, now_ms: int) -> Steps[KeyOutcome]:
                 if self._is_unread(key):
-                    return self._read(key, document, now_ms)
+                    return (yield from self._read(key, document, now_ms))
                 return KeyOutcome(document, None)
 
-            return KeyStep(key, read_if_unread)
+            return KeyStep(key, PausableChange(read_if_unread))
 
         return [
             *self.pending_steps(),
@@ -131,7 +149,7 @@ class _SourceReader:
     def _is_unread(self, key: bytes) -> bool:
         return isinstance(self._elements_or_size[key], int)
 
-    def _read(self, key: bytes, document: Document | None, now_ms: int) -> KeyOutcome:
+    def _read(self, key: bytes, document: Document | None, now_ms: int) -> Steps[KeyOutcome]:
         """Read the necessary elements of `key`; until it is known which they are, only its size."""
         content = None if document is None else document.content
         if content is None:
@@ -148,8 +166,9 @@ class _SourceReader:
             content.load_with_pauses()
             self._elements_or_size[key] = dict(content)
         elif (names := self._candidates(key)) is not None:
-            content.load(names)
-            self._elements_or_size[key] = {name: content[name] for name in names if name in content}
+            content.load_with_pauses(names)
+            found = ((name, content.get(name)) for name in names)
+            self._elements_or_size[key] = yield from dict_in_steps(found, content.__contains__)
         return KeyOutcome(document, None)
 
     def _needs_all(self, key: bytes) -> bool:
@@ -184,10 +203,13 @@ class _Query(NamedTuple):
     """
 
     reader: _SourceReader
-    combine: Callable[[], _ElementMap]
+    combine: Callable[[], Steps[_ElementMap]]
 
 
-type _Parser = Callable[[Request], tuple[_Query, Callable[[_ElementMap], Reply]]]
+type _MakeReply = Callable[[Steps[_ElementMap]], Steps[Reply]]
+"""Runs the steps that combine the keys, and returns the reply for their result."""
+
+type _Parser = Callable[[Request], tuple[_Query, _MakeReply]]
 """Parses a command's arguments into its query, and a function from the result to the reply."""
 
 
@@ -206,7 +228,9 @@ def _declare_read_command(name: str, arguments_min: int, parse: _Parser) -> None
     def plan_for_script(arguments: Request) -> CommandPlan:
         (reader, combine), make_reply = parse(arguments)
         steps = reader.steps_of_all_rounds()
-        return CommandPlan(steps, lambda replies: make_reply(combine()), reads_all_elements=True)
+        return CommandPlan(
+            steps, lambda replies: without_pauses(make_reply(combine())), reads_all_elements=True
+        )
 
     @COMMANDS.task(name, arguments_min, MANY, script_planner=plan_for_script)
     async def run(client: ClientState, keyspace: Keyspace, arguments: Request) -> Reply:
@@ -216,7 +240,7 @@ def _declare_read_command(name: str, arguments_min: int, parse: _Parser) -> None
                 for reply in await snapshot.change_all(steps):
                     if isinstance(reply, ErrorReply):
                         raise CommandError(reply, limit=reply.limit)
-            result = make_reply(combine())
+            result = await run_in_time_slices(make_reply(combine()))
             if len(set(reader.keys)) > 1:
                 await ReplyCounter().add_in_slices(result, TaskPace())
             return result
@@ -228,10 +252,14 @@ def _declare_read_command(name: str, arguments_min: int, parse: _Parser) -> None
 # Sets --------------------------------------------------------------------------------------
 
 
+def _set_reply(combining: Steps[_ElementMap]) -> Steps[Reply]:
+    return SetReply((yield from combining))
+
+
 def _declare_set_commands(command_name: str, set_operation: _SetOperation) -> None:
     """Declare a command on sets, such as SINTER, and its STORE form."""
     _declare_read_command(
-        command_name, 1, lambda arguments: (_set_query(arguments, set_operation), SetReply)
+        command_name, 1, lambda arguments: (_set_query(arguments, set_operation), _set_reply)
     )
 
     @COMMANDS.atomic_plan(f"{command_name}STORE", 2, MANY)
@@ -239,8 +267,11 @@ def _declare_set_commands(command_name: str, set_operation: _SetOperation) -> No
         target, *keys = arguments
         reader, combine = _set_query(keys, set_operation)
         steps = reader.steps_of_all_rounds()
-        event = f"{command_name.lower()}store"
-        return store_plan(steps, target, lambda: SetMembers(dict.fromkeys(combine())), event)
+
+        def make_content() -> Steps[SetMembers]:
+            return SetMembers((yield from combine()))
+
+        return store_plan(steps, target, make_content, f"{command_name.lower()}store")
 
 
 def _split_at_numkeys(arguments: Request, command: str) -> tuple[Request, Request]:
@@ -269,7 +300,7 @@ def _intercard_parser(
     `check_numkeys` runs first, for a command that has other error texts than ZINTERCARD.
     """
 
-    def parse(arguments: Request) -> tuple[_Query, Callable[[_ElementMap], Reply]]:
+    def parse(arguments: Request) -> tuple[_Query, _MakeReply]:
         check_numkeys(arguments)
         keys, options = _split_at_numkeys(arguments, "zintercard")
         limit = 0  # As in Redis, 0 means no limit.
@@ -277,7 +308,12 @@ def _intercard_parser(
             if len(options) != 2 or options[0].upper() != b"LIMIT":
                 raise CommandError(SYNTAX_ERROR)
             limit = integer(options[1], "ERR LIMIT can't be negative", least=0)
-        return make_query(keys), lambda result: min(len(result), limit or len(result))
+
+        def make_reply(combining: Steps[_ElementMap]) -> Steps[Reply]:
+            count = len((yield from combining))
+            return min(count, limit or count)
+
+        return make_query(keys), make_reply
 
     return parse
 
@@ -313,26 +349,33 @@ class _Scoring(NamedTuple):
     weights: Sequence[float]
     aggregate: Callable[[float, float], float] = _AGGREGATES[b"SUM"]
 
-    def combine(self, sources: Sequence[_ElementMap], set_operation: _SetOperation) -> _ElementMap:
+    def combine(
+        self, sources: Sequence[_ElementMap], set_operation: _SetOperation
+    ) -> Steps[_ElementMap]:
         """Combine `sources`, and compute the scores; the members of a set have the score 1."""
-        weighted = [
-            {
-                name: _nan_to_zero(weight * (1.0 if source_score is None else source_score))
+        weighted: list[_ElementMap] = []
+        for elements, weight in zip(sources, self.weights, strict=True):
+            weighted_items = (
+                (name, _nan_to_zero(weight * (1.0 if source_score is None else source_score)))
                 for name, source_score in elements.items()
-            }
-            for elements, weight in zip(sources, self.weights, strict=True)
-        ]
-        combined = set_operation(weighted)
+            )
+            weighted.append((yield from dict_in_steps(weighted_items)))
+            yield
+        combined = yield from set_operation(weighted)
         if set_operation is _difference:  # Each remaining element is only in the first key.
             return combined
 
         scores: dict[bytes, float] = {}
-        for source in sorted(weighted, key=len):
-            for name in source.keys() & combined.keys():
-                source_score = source[name]
-                scores[name] = (
-                    self.aggregate(scores[name], source_score) if name in scores else source_score
-                )
+
+        def add(batch: list[tuple[bytes, float]]) -> None:
+            for name, source_score in batch:
+                if name in scores:
+                    scores[name] = self.aggregate(scores[name], source_score)
+                elif name in combined:
+                    scores[name] = source_score
+
+        in_order = (source.items() for source in sorted(weighted, key=len))
+        yield from for_each_batch(chain.from_iterable(in_order), add)
         return scores
 
 
@@ -378,14 +421,17 @@ def _declare_sorted_set_commands(command_name: str, set_operation: _SetOperation
     """Declare a command on sorted sets, such as ZINTER, and its STORE form."""
     lowercase_name = command_name.lower()
 
-    def parse(arguments: Request) -> tuple[_Query, Callable[[_ElementMap], Reply]]:
+    def parse(arguments: Request) -> tuple[_Query, _MakeReply]:
         query, with_scores = _parse_sorted_set_query(
             arguments, set_operation, lowercase_name, allows_withscores=True
         )
 
-        def make_reply(result: _ElementMap) -> Reply:
-            items = sorted(result.items(), key=lambda item: (item[1], item[0]))  # Score, then name.
-            return MapReply(items) if with_scores else [name for name, _ in items]
+        def make_reply(combining: Steps[_ElementMap]) -> Steps[Reply]:
+            result = yield from combining
+            items = yield from sorted_in_steps(zip(result.values(), result, strict=True))
+            if with_scores:
+                return MapReply((yield from list_in_steps(item[::-1] for item in consume(items))))
+            return (yield from list_in_steps(name for _, name in consume(items)))
 
         return query, make_reply
 
@@ -398,7 +444,11 @@ def _declare_sorted_set_commands(command_name: str, set_operation: _SetOperation
             source_arguments, set_operation, f"{lowercase_name}store", allows_withscores=False
         )
         steps = reader.steps_of_all_rounds()
-        return store_plan(steps, target, lambda: Scores(combine()), f"{lowercase_name}store")
+
+        def make_content() -> Steps[Scores]:
+            return Scores((yield from combine()))
+
+        return store_plan(steps, target, make_content, f"{lowercase_name}store")
 
 
 _declare_read_command(

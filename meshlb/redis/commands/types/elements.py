@@ -10,11 +10,13 @@ element has to be loaded before it is used: either in advance (`preload`), or by
 """
 
 import random
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from itertools import islice, repeat
 from typing import Any, Final, NamedTuple
 
 from meshlb.errors import RedisLimit
 from meshlb.redis.commands.table import Planner
+from meshlb.redis.in_steps import Steps, list_in_steps
 from meshlb.redis.keys.changes import (
     ON_DEMAND,
     SYNTAX_ERROR,
@@ -22,6 +24,8 @@ from meshlb.redis.keys.changes import (
     CommandPlan,
     KeyOutcome,
     KeyStep,
+    PausableChange,
+    long_read_plan,
     read_plan,
     write_plan,
 )
@@ -35,6 +39,7 @@ from meshlb.redis.protocol.patterns import compile_glob
 from meshlb.redis.protocol.replies import MapReply, Reply
 from meshlb.redis.protocol.resp import Request
 from meshlb.redis.reply_budget import within_limit
+from meshlb.redis.time_slices import STEPS_PER_SLICE
 
 PATTERN_BYTES_MAX: Final = 4 * 1024
 """The longest glob pattern for the names of keys or elements.
@@ -73,7 +78,7 @@ def read_all_planner[C: (HashFields, SetMembers, Scores)](
 def read_elements_planner[C: (HashFields, SetMembers, Scores)](
     empty: C, make_reply: Callable[..., Reply]
 ) -> Planner:
-    """Return a planner for a read of only the named elements, such as `HMGET key a b`.
+    """Return a planner for a read of only the named elements, such as `HGET key a`.
 
     `make_reply` gets the key's content and the names. The size of a key is known without loading
     any element, so this also suits commands such as HLEN.
@@ -82,6 +87,23 @@ def read_elements_planner[C: (HashFields, SetMembers, Scores)](
     def plan(arguments: Request) -> CommandPlan:
         key, *names = arguments
         return read_plan(key, empty, lambda elements: make_reply(elements, *names), names)
+
+    return plan
+
+
+def read_each_planner[C: (HashFields, SetMembers, Scores)](
+    empty: C, read: Callable[[C, bytes], Reply]
+) -> Planner:
+    """Return a planner whose reply lists what `read` returns for each name, as for HMGET."""
+
+    def plan(arguments: Request) -> CommandPlan:
+        key, *names = arguments
+
+        def answer(elements: C) -> Steps[Reply]:
+            elements.load_with_pauses(names)
+            return within_limit((yield from list_in_steps(map(read, repeat(elements), names))))
+
+        return long_read_plan(key, empty, answer)
 
     return plan
 
@@ -136,7 +158,7 @@ class RandomDraw:
         """
         self._seed = random.getrandbits(64)
 
-    def pick_from[C: (HashFields, SetMembers, Scores)](self, elements: C) -> list[bytes]:
+    def pick_from[C: (HashFields, SetMembers, Scores)](self, elements: C) -> Steps[list[bytes]]:
         """Return the names of the randomly chosen elements."""
         count = self._count
         if not elements:
@@ -145,18 +167,32 @@ class RandomDraw:
         rng = random.Random(self._seed)  # The choice need not be cryptographically secure.
         is_small = elements.division is None  # The key has no parts.
         if is_small or abs(count) * ELEMENTS_PER_DRAW > len(elements):
-            elements.load()
+            elements.load_with_pauses()
+            self.reseed()  # No part can be missing now, and another request may come in a pause.
+            names = yield from list_in_steps(elements)
             if count < 0:
-                return rng.choices([*elements], k=-count)
-            return rng.sample([*elements], min(count, len(elements)))
+                return (yield from list_in_steps(rng.choice(names) for _ in range(-count)))
+            return (yield from list_in_steps(islice(_in_random_order(names, rng), count)))
 
         # A few elements of a large key are drawn one by one, which loads only some parts.
-        if count < 0:
-            return [elements.random_name(rng) for _ in range(-count)]
-        distinct: dict[bytes, None] = {}  # An ordered set.
-        while len(distinct) < count:
-            distinct[elements.random_name(rng)] = None
-        return [*distinct]
+        drawn: list[bytes] = []
+        distinct: set[bytes] = set()
+        while len(drawn) < abs(count):
+            name = elements.random_name(rng)
+            if count < 0 or name not in distinct:
+                distinct.add(name)
+                drawn.append(name)
+            if len(drawn) % STEPS_PER_SLICE == 0:
+                yield
+        return drawn
+
+
+def _in_random_order(names: list[bytes], rng: random.Random) -> Iterator[bytes]:
+    """Remove and yield one random item of `names` after the other."""
+    while names:
+        index = rng.randrange(len(names))
+        names[index], names[-1] = names[-1], names[index]
+        yield names.pop()
 
 
 def random_draw_planner[C: (HashFields, SetMembers, Scores)](
@@ -174,17 +210,17 @@ def random_draw_planner[C: (HashFields, SetMembers, Scores)](
         if len(options) > 1 and options[1].upper() != values_option:
             raise CommandError(SYNTAX_ERROR)
 
-        def answer(elements: C) -> Reply:
-            names = draw.pick_from(elements)
+        def answer(elements: C) -> Steps[Reply]:
+            names = yield from draw.pick_from(elements)
             # Without a count, the reply is a single element instead of an array.
             reply: Reply = names if options else next(iter(names), None)
             if len(options) > 1:
-                elements.load(names)
-                reply = MapReply((name, elements[name]) for name in names)
+                elements.load_with_pauses(names)
+                reply = MapReply((yield from list_in_steps((it, elements[it]) for it in names)))
             draw.reseed()  # The plan may be cached, and the next request needs a new choice.
             return within_limit(reply) if count < 0 else reply
 
-        return read_plan(key, empty, answer, preload=ON_DEMAND)
+        return long_read_plan(key, empty, answer)
 
     return plan
 
@@ -269,7 +305,7 @@ def scan_planner[C: (HashFields, SetMembers, Scores)](
 def store_plan(
     steps: Sequence[KeyStep],
     target: bytes,
-    make_content: Callable[[], SetMembers | Scores | ListItems],
+    make_content: Callable[[], Steps[SetMembers | Scores | ListItems]],
     event: str,
 ) -> CommandPlan:
     """Return the plan of a command that stores its result in a key, such as SINTERSTORE.
@@ -279,14 +315,14 @@ def store_plan(
     the keyspace notification.
     """
 
-    def write_target(document: Document | None, now_ms: int) -> KeyOutcome:
-        result = make_content()
+    def write_target(document: Document | None, now_ms: int) -> Steps[KeyOutcome]:
+        result = yield from make_content()
         if not result:
             return KeyOutcome(None, 0, () if document is None else ("del",))
         return KeyOutcome(Document(result), len(result), (event,))
 
     return CommandPlan(
-        [*steps, KeyStep(target, write_target)],
+        [*steps, KeyStep(target, PausableChange(write_target))],
         lambda replies: replies[-1],
         reads_all_elements=True,
     )

@@ -13,6 +13,7 @@ from meshlb.redis.commands.table import MANY, CommandTable, Planner
 from meshlb.redis.commands.types.elements import (
     random_draw_planner,
     read_all_planner,
+    read_each_planner,
     read_elements_planner,
     remove_planner,
     scan_planner,
@@ -23,7 +24,6 @@ from meshlb.redis.keys.document import HashFields
 from meshlb.redis.protocol.numbers import add_as_long_double, decimal, integer
 from meshlb.redis.protocol.replies import OK, Reply
 from meshlb.redis.protocol.resp import Request
-from meshlb.redis.reply_budget import within_limit
 
 COMMANDS: Final = CommandTable()
 
@@ -107,9 +107,7 @@ def _increment_float(arguments: Request) -> CommandPlan:
 # A read's planner takes the stand-in for a missing key, and a function that builds the reply.
 # `read_elements_planner` loads only the named fields of a large hash; `read_all_planner` loads all.
 COMMANDS.plan("HGET", 2)(read_elements_planner(_EMPTY, HashFields.get))
-COMMANDS.plan("HMGET", 2, MANY)(
-    read_elements_planner(_EMPTY, lambda fields, *names: within_limit([*map(fields.get, names)]))
-)
+COMMANDS.plan("HMGET", 2, MANY)(read_each_planner(_EMPTY, HashFields.get))
 COMMANDS.plan("HGETALL", 1)(read_all_planner(_EMPTY, dict))
 COMMANDS.plan("HKEYS", 1)(read_all_planner(_EMPTY, list))
 COMMANDS.plan("HVALS", 1)(read_all_planner(_EMPTY, lambda fields: [*fields.values()]))

@@ -14,11 +14,13 @@ from meshlb.redis.commands.types.elements import (
     RandomDraw,
     random_draw_planner,
     read_all_planner,
+    read_each_planner,
     read_elements_planner,
     remove_all,
     remove_planner,
     scan_planner,
 )
+from meshlb.redis.in_steps import without_pauses
 from meshlb.redis.keys.changes import (
     ON_DEMAND,
     CommandPlan,
@@ -63,7 +65,7 @@ def _pop(arguments: Request) -> CommandPlan:
     draw = RandomDraw(count)
 
     def change(members: SetMembers) -> tuple[bool, Reply]:
-        popped = draw.pick_from(members)
+        popped = without_pauses(draw.pick_from(members))
         members.load(popped)
         is_changed = remove_all(members, popped) > 0
         if options:  # With a count, the reply is a set even if it has only one member.
@@ -111,7 +113,7 @@ COMMANDS.plan("SISMEMBER", 2)(
     read_elements_planner(_EMPTY, lambda members, name: int(name in members))
 )
 COMMANDS.plan("SMISMEMBER", 2, MANY)(
-    read_elements_planner(_EMPTY, lambda members, *names: [int(name in members) for name in names])
+    read_each_planner(_EMPTY, lambda members, name: int(name in members))
 )
 
 

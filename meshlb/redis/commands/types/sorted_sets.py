@@ -23,6 +23,7 @@ from typing import Any, Final, NamedTuple
 from meshlb.redis.commands.table import MANY, CommandTable, Planner
 from meshlb.redis.commands.types.elements import (
     random_draw_planner,
+    read_each_planner,
     read_elements_planner,
     remove_all,
     remove_planner,
@@ -34,11 +35,13 @@ from meshlb.redis.commands.types.queues import (
     blocking_pop_handler,
     multi_pop_plan,
 )
+from meshlb.redis.in_steps import Steps, dict_in_steps, list_in_steps
 from meshlb.redis.keys.changes import (
     ON_DEMAND,
     SYNTAX_ERROR,
     CommandError,
     CommandPlan,
+    long_read_plan,
     read_plan,
     write_plan,
 )
@@ -52,6 +55,9 @@ COMMANDS: Final = CommandTable()
 
 _EMPTY: Final = Scores()
 """The empty set, which stands in for a missing key."""
+
+_MEMBER_AND_SCORE: Final = itemgetter(1, 0)
+"""Turns a `ScoredElement` into the pair of a reply."""
 
 
 # Changing ----------------------------------------------------------------------------------
@@ -216,7 +222,7 @@ def _items_at(ranks: range, items: Sequence[ScoredElement]) -> Sequence[ScoredEl
 
 
 def _with_scores(items: Sequence[ScoredElement]) -> MapReply:
-    return MapReply((member, member_score) for member_score, member in items)
+    return MapReply(map(_MEMBER_AND_SCORE, items))
 
 
 def _remove_items(scores: Scores, items: Sequence[ScoredElement]) -> int:
@@ -338,12 +344,15 @@ def _range_plan(key: bytes, select_ranks: _RankSelector, options: _RangeOptions)
     limit = options.limit or _Limit()
     with_scores = b"WITHSCORES" in options.flags
 
-    def answer(scores: Scores) -> Reply:
+    def answer(scores: Scores) -> Steps[Reply]:
         items = scores.in_order()
+        # This is a copy, which stays valid while other commands use the order.
         selected = _items_at(limit.apply_to(select_ranks(items)), items)
-        return _with_scores(selected) if with_scores else [member for _, member in selected]
+        if with_scores:
+            return MapReply((yield from list_in_steps(map(_MEMBER_AND_SCORE, selected))))
+        return (yield from list_in_steps(member for _, member in selected))
 
-    return read_plan(key, _EMPTY, answer, preload=ON_DEMAND)
+    return long_read_plan(key, _EMPTY, answer)
 
 
 def _parse_zrange(
@@ -393,8 +402,8 @@ def _store_range(arguments: Request) -> CommandPlan:
     return store_plan(steps, target, make_content, "zrangestore")
 
 
-def _scores_of(items: Sequence[ScoredElement]) -> Scores:
-    return Scores({member: member_score for member_score, member in items})
+def _scores_of(items: Sequence[ScoredElement]) -> Steps[Scores]:
+    return Scores((yield from dict_in_steps(map(_MEMBER_AND_SCORE, items))))
 
 
 def _range_planner(parse_range: _RangeParser, *allowed_flags: bytes) -> Planner:
@@ -459,9 +468,7 @@ COMMANDS.plan("ZLEXCOUNT", 3)(_count_range_planner(_parse_lex_range))
 
 
 COMMANDS.plan("ZSCORE", 2)(read_elements_planner(_EMPTY, Scores.get))
-COMMANDS.plan("ZMSCORE", 2, MANY)(
-    read_elements_planner(_EMPTY, lambda scores, *members: [*map(scores.get, members)])
-)
+COMMANDS.plan("ZMSCORE", 2, MANY)(read_each_planner(_EMPTY, Scores.get))
 COMMANDS.plan("ZCARD", 1)(read_elements_planner(_EMPTY, len))
 
 

@@ -10,7 +10,7 @@ Planners are registered with their minimum and maximum number of arguments. The 
 
 # Without this, the annotations of inner functions would be evaluated for each request.
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import lru_cache, partial
 from typing import Final, NamedTuple
 
@@ -25,6 +25,7 @@ from meshlb.redis.keys.changes import (
     KeyChange,
     KeyOutcome,
     KeyStep,
+    UniformSteps,
     content_of,
     read_only_plan,
     read_plan,
@@ -233,18 +234,23 @@ def _get_many(arguments: Request) -> CommandPlan:
         is_string = document is not None and isinstance(document.content, bytes)
         return KeyOutcome(document, _string_of(document) if is_string else None)
 
-    # A repeated key is read only once.
-    step_index_by_key = {key: index for index, key in enumerate(dict.fromkeys(arguments))}
-    if len(step_index_by_key) == 1:  # Pipelines count the replies of steps, so this one has all.
+    steps = UniformSteps(arguments, get)  # A repeated key is read only once.
+    if len(steps) == 1:  # Pipelines count the replies of steps, so this one has all.
 
         def get_repeatedly(document: Document | None, now_ms: int) -> KeyOutcome:
             strings = [get(document, now_ms).reply] * len(arguments)
             return KeyOutcome(document, within_limit(strings))
 
         return read_only_plan(arguments[0], get_repeatedly)
+
+    def in_order_of_arguments(replies: Sequence[Reply]) -> Reply:
+        if len(replies) < len(arguments):
+            replies = [*map(dict(zip(steps.distinct_keys, replies, strict=True)).get, arguments)]
+        return within_limit(replies)
+
     return CommandPlan(
-        [KeyStep(key, get) for key in step_index_by_key],
-        lambda replies: within_limit([replies[step_index_by_key[key]] for key in arguments]),
+        steps,
+        in_order_of_arguments,
         may_run_concurrently=True,
         returns_strings=True,
     )

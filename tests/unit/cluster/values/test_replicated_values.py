@@ -140,6 +140,25 @@ async def test_a_value_is_known_at_once_but_not_ahead_of_a_change_that_came_befo
         assert values.read_locally(b"") is None
 
 
+async def test_a_leased_value_has_its_version_and_fails_a_check_after_a_change(
+    tmp_path: Path,
+) -> None:
+    async with with_values(tmp_path) as (values, _store):
+        commits = Commits(values)
+        keys = [b"a", b"b", b"c"]
+        for key in keys:
+            await values.change(key, partial(put, key))
+        expected = {key: await values.fetch(key) for key in keys}  # This takes the lease.
+        assert {key: commits.fetch_locally(key) for key in keys} == expected
+        assert await commits.changed_keys(expected) == []
+
+        await values.change(b"a", partial(put, b"other"))
+        await values.change(b"a", partial(put, b"a"))  # Only the version shows these changes.
+        await commits.lock_and_read(bytes(16), [b"b"])
+        assert commits.fetch_locally(b"b") is None
+        assert await commits.changed_keys(expected) == [b"a", b"b"]
+
+
 async def test_concurrent_changes_share_commits(tmp_path: Path) -> None:
     async with with_values(tmp_path) as (values, store):
         await values.change(b"first", read)
