@@ -113,6 +113,18 @@ class ValuesInMemory(SharedValues):
         await trio.lowlevel.checkpoint()
         return VersionedAnswer(self._live(key), self._version(key))
 
+    def fetch_soon(
+        self, key: bytes, on_done: Callable[[VersionedAnswer[Value | None] | Exception], None]
+    ) -> None:
+        async def answer() -> None:
+            try:
+                fetched: VersionedAnswer[Value | None] | Exception = await self.fetch(key)
+            except Exception as error:
+                fetched = error
+            on_done(fetched)
+
+        trio.lowlevel.spawn_system_task(answer)
+
     def _version(self, key: bytes) -> Ballot:
         return self._versions.get(key, Ballot(0, 0))
 

@@ -231,16 +231,13 @@ class ReplicatedValues:
 
     async def fetch(self, key: bytes) -> VersionedAnswer[Value | None]:
         """Return the value of a key, and its version."""
+        return await answer_of(partial(self.fetch_soon, key))
 
-        def read_only(present: Value | None) -> tuple[Value | None, Value | None]:
-            return present, present  # The new value is the old one, and is also the answer.
-
-        def start_read(
-            on_done: Callable[[VersionedAnswer[Value | None] | Exception], None],
-        ) -> None:
-            self.change_soon(key, read_only, on_done, is_versioned=True)
-
-        return await answer_of(start_read)
+    def fetch_soon(
+        self, key: bytes, on_done: Callable[[VersionedAnswer[Value | None] | Exception], None]
+    ) -> None:
+        """Pass the value of a key and its version, or an exception, to `on_done`."""
+        self.change_soon(key, _read_only, on_done, is_versioned=True)
 
     async def has_key_below(self, bound: bytes) -> bool:
         """Return whether a live key sorts below `bound`; ask the voters if this member lacks keys.
@@ -495,6 +492,10 @@ class ReplicatedValues:
                 limit=RedisLimit.WAITING_COMMANDS,
             )
         return None
+
+
+def _read_only(present: Value | None) -> tuple[Value | None, Value | None]:
+    return present, present  # The new value is the old one, and is also the answer.
 
 
 _NOT_CACHED: Final = object()

@@ -382,6 +382,11 @@ class SharedValues(Protocol):
         be gone, and the version then matches any absence of the value.
         """
 
+    def fetch_soon(
+        self, key: bytes, on_done: Callable[[VersionedAnswer[Value | None] | Exception], None]
+    ) -> None:
+        """Read like `fetch`, but pass the result or the error to a callback, which is cheaper."""
+
     async def sync_keys(self, after: bytes | None, limit: int) -> bytes | None:
         """Fetch the acknowledged changes that this member lacks, for the keys above `after`.
 

@@ -1,8 +1,8 @@
 """A base class for wrappers of `SharedValues`, the cluster's replicated key-value store."""
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
-from meshlb.core.consensus.value import SharedValues, Standing, Value
+from meshlb.core.consensus.value import SharedValues, Standing, Value, VersionedAnswer
 
 
 class ValueLayer[Wrapped: SharedValues](SharedValues):
@@ -47,6 +47,12 @@ class ValueLayer[Wrapped: SharedValues](SharedValues):
     async def peek_with_peers(self, key: bytes) -> Sequence[Value] | None:
         """Return the values of `key` on which this node or a connected voter may still build."""
         return await self._values.peek_with_peers(key)
+
+    def fetch_soon(
+        self, key: bytes, on_done: Callable[[VersionedAnswer[Value | None] | Exception], None]
+    ) -> None:
+        """Read the stored value of `key`, which this layer has neither resolved nor changed."""
+        self._values.fetch_soon(key, on_done)
 
     def peek(self, key: bytes) -> Sequence[Value]:
         """Return the values that `key` may have according to this node's own record."""

@@ -24,6 +24,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import field
 from functools import partial
+from itertools import batched
 from types import MappingProxyType
 from typing import Any, Final, NamedTuple
 
@@ -52,7 +53,7 @@ from meshlb.records import dataclass
 from meshlb.redis.keys.document import largest_element_bytes
 from meshlb.redis.keys.removal import delete_soon
 from meshlb.redis.keys.value_layer import ValueLayer
-from meshlb.redis.time_slices import TaskPace, for_each_concurrently, in_batches_by_size
+from meshlb.redis.time_slices import for_each_concurrently, in_batches_by_size
 from meshlb.wire.values import is_past
 
 INTENT_VERSION: Final = 16
@@ -450,20 +451,40 @@ class Commits(ValueLayer[SharedValues]):
     ) -> None:
         """Fetch `keys`, several at a time, until all are done or `on_fetched` raises an error."""
 
-        async def fetch_one(key: bytes) -> None:
-            # The reads before this one may have renewed the node's lease.
-            on_fetched(key, self.fetch_locally(key) or await self.fetch(key))
-            await pace.yield_if_due()
+        async def fetch_again(key: bytes) -> None:
+            on_fetched(key, await self.fetch(key))
 
-        pace = TaskPace()
         for batch in _in_read_batches(keys, lambda key: next(iter(self._values.peek(key)), None)):
-            unknown: list[bytes] = []
-            for key in batch:
-                if (fetched := self.fetch_locally(key)) is None:
-                    unknown.append(key)
-                else:
-                    on_fetched(key, fetched)
-            await for_each_concurrently(unknown, fetch_one, at_a_time=CONCURRENT_READS_MAX)
+            unsettled: list[bytes] = []
+            # Each group may renew the node's lease, from which the next ones are then read.
+            for group in batched(batch, CONCURRENT_READS_MAX, strict=False):
+                unsettled += await self._fetch_settled(group, on_fetched)
+            await for_each_concurrently(unsettled, fetch_again, at_a_time=CONCURRENT_READS_MAX)
+
+    async def _fetch_settled(
+        self,
+        keys: Iterable[bytes],
+        on_fetched: Callable[[bytes, VersionedAnswer[Value | None]], None],
+    ) -> list[bytes]:
+        """Fetch `keys` at once, except for those that are being changed, which are returned."""
+        unknown: list[bytes] = []
+        for key in keys:
+            if (fetched := self.fetch_locally(key)) is None:
+                unknown.append(key)
+            else:
+                on_fetched(key, fetched)
+
+        unsettled: list[bytes] = []
+        answers = await await_callbacks([partial(self._values.fetch_soon, key) for key in unknown])
+        for key, answer in zip(unknown, answers, strict=True):
+            if isinstance(answer, Exception):
+                raise answer
+            value, version = answer
+            if version is None or (value is not None and value.data.startswith(_INTENT_PREFIX)):
+                unsettled.append(key)
+            else:
+                on_fetched(key, answer)
+        return unsettled
 
     async def changed_keys(self, read_set: _ReadSet) -> list[bytes]:
         """Return the keys that have changed, or got a write intent, since `fetch` read them."""
