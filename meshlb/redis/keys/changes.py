@@ -363,6 +363,8 @@ class CombinedChange(SteppedChange):
         events: list[str | Publication] = []
         output_bytes = 0
         for change in self._changes:
+            if replies:
+                yield None
             try:
                 outcome = yield from steps_of(change, document, now_ms, clock_ms)
             except SeveralKeysError:  # This is no error reply: the caller needs a transaction.
@@ -388,7 +390,6 @@ class CombinedChange(SteppedChange):
             is_tiny = outcome.reply is OK or type(outcome.reply) is int
             if not (is_tiny or counter is None or counter.add_if_simple(outcome.reply)):
                 yield from counter.add_in_steps(outcome.reply)
-            yield None
         return KeyOutcome(document, replies, events)
 
 
