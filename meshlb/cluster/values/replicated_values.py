@@ -205,9 +205,7 @@ class ReplicatedValues:
     def fetch_locally(self, key: bytes) -> VersionedAnswer[Value | None] | None:
         """Return the value of `key` and its version if a lease allows a local read; else None."""
         value = self.read_locally(key)
-        if value is None or (record := self._store.get(key)) is None:
-            return None
-        return VersionedAnswer(value, record.accepted)
+        return None if value is None else VersionedAnswer(value, self.consensus.version_of(key))
 
     def delete_hidden(self, key: bytes) -> None:
         """Delete a value for good, although it already seems to have expired.

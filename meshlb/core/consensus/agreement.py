@@ -530,6 +530,10 @@ class Agreement:
         """
         return self._proposer.read_leased(key, now)
 
+    def version_of(self, key: bytes) -> Ballot:
+        """Return the version of the value that `read_leased` has just returned for `key`."""
+        return self._acceptor.record_of(key).accepted
+
     @property
     def is_renewal_due(self) -> bool:
         """Whether a local read has used a lease that `handle_timer` now has to renew."""
