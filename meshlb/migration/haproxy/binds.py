@@ -62,7 +62,7 @@ class GlobalState:
             otherwise.
         default_bind_options: the options that apply to each `bind` with `ssl`.
         max_head_bytes: the size limit of a request's head, from `tune.bufsize`; 0 for the default.
-        maxconn: the connection limit for listeners without their own; 0 if there is none.
+        maxconn: the connection limit of the process; 0 if there is none.
         has_tls: whether any `bind` terminates TLS.
         stick_tables: the stick tables of all sections.
         user_lists: the `userlist` sections.
@@ -235,8 +235,10 @@ class BindReader:
             self._notes.add(line.place, f"alpn {protocols.strip(',')}", advice)
         if options.pop("accept-proxy", None) is not None:
             listener.expect_proxy_header()
-        if (limit := parse_number(options.pop("maxconn", ""))) is not None and limit > 0:
-            listener.options["max_connections"] = limit
+        # The limits of the process, the frontend and the `bind` all apply.
+        limits = self._global_state.maxconn, listener.options.get("max_connections")
+        if set_limits := [*filter(None, (*limits, parse_number(options.pop("maxconn", ""))))]:
+            listener.options["max_connections"] = min(set_limits)
         self._read_tls(line, listener, options)
 
         if self._is_http and has_tls and options.pop("strict-sni", None) is not None:
@@ -339,8 +341,8 @@ class BindReader:
             if not words:
                 continue
             files = self._add_certificates(line, listener, words[0])
-            filters = " ".join(words[1:]).rpartition("]")[2].split()
-            certificates += [BindCertificate(file, filters) for file in files]
+            options, bracket, filters = " ".join(words[1:]).rpartition("]")
+            certificates += [BindCertificate(file, filters.split()) for file in files]
             # Stricter TLS options for single names are not converted, so fail closed here too.
             if re.search(
                 r"\[.*(?:verify\s+(?:required|optional)|-file|min-ver\s+TLSv1.3).*\]", entry
@@ -348,4 +350,7 @@ class BindReader:
                 advice = "list these names with their `client_ca` in `hosts` of `tls`"
                 quoted = f"crt-list {name}: {entry}"
                 self._lost_rules.append(LostRule(line.place, quoted, advice, lambda: [listener]))
+            elif options.strip("[ "):
+                advice = "all certificates now have the options of the `bind`: see `tls`"
+                self._notes.add(line.place, f"crt-list {name}: {options}{bracket}", advice)
         return certificates

@@ -172,6 +172,10 @@ def read_checks(
         (server, server.health_options(connect_words, sends_hello=kind == "ssl-hello-chk"))
         for server in servers
     ]
+    # With TLS only for checks, the pool has no `tls` that could hold the client certificate.
+    if any(own.get("scheme") == "https" and "crt" in server.params for server, own in by_server):
+        notes.add(check_line.place, "a check with `crt` but without `ssl`", _ONLY_CONNECTS_ADVICE)
+        return
     _place_health_options(by_server, pool)
     if any(
         options.get("scheme") == "https"

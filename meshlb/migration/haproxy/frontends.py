@@ -74,8 +74,6 @@ def add_listeners(
             listener.options["protocol"] = "tcp"
         elif global_state.max_head_bytes:
             listener.options["max_head"] = global_state.max_head_bytes
-        if global_state.maxconn:
-            listener.options["max_connections"] = global_state.maxconn
         _read_settings(frontend, listener, global_state.used, is_http=is_http)
         listener.options |= log_options(frontend.lines, global_state.global_lines, draft.notes)
         reader.read(line, listener)

@@ -213,6 +213,7 @@ class _PoolReader:
                     continue
             self.global_state.used.take_all(line)  # `_read_parameters` accounts for each one.
 
+        self._use_last_line("option allbackups")
         self._read_proxy_tlvs(servers)
         self._read_shutdown_params(servers)
         verified_lines = [line for line, params in servers if self._verifies(params)]
@@ -317,8 +318,8 @@ class _PoolReader:
         options: Options = {}
         if (weight := parse_number(params.get("weight", ""))) is not None:
             options["weight"] = weight
-        uses_all_backups = self._use_last_line("option allbackups") is not None
         if "backup" in params:
+            uses_all_backups = last_line(self.lines, "option", "allbackups") is not None
             # Without `allbackups` HAProxy uses one backup at a time, in the order of the file. So
             # each gets a tier of its own; `True` is the first tier.
             earlier_backups = sum("backup" in row.options for row in self.pool.backends)
