@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from meshlb.config import paths
+from meshlb.config.bound_addresses import BoundAddresses
 from meshlb.config.faults.wording import nearest, show_value
 from meshlb.config.paths import OptionPath
 from meshlb.config.schema import ADMIN_ADDRESS, RouteSettings, Settings
@@ -776,7 +777,7 @@ def _check_floating_addresses(document: Document) -> Iterator[str]:
 
 
 def _addresses_are_unique(document: Document) -> Iterator[str]:
-    bound: list[tuple[OptionPath, Address, str]] = []
+    bound = BoundAddresses[tuple[OptionPath, str]]()
     # The admin API has a default address, which can collide too.
     admin_with_default = {"admin": {"bind": str(ADMIN_ADDRESS), **_as_table(document.get("admin"))}}
     for pattern in BIND_OPTIONS:
@@ -786,15 +787,15 @@ def _addresses_are_unique(document: Document) -> Iterator[str]:
                 # With port 0, the kernel chooses a free port.
                 continue
             transports = _transports(document, option_path)
-            for other_option_path, other_address, other_transports in bound:
-                if address.meets(other_address) and set(transports) & set(other_transports):
+            for other_address, (other_option_path, other_transports) in bound.meeting(address):
+                if set(transports) & set(other_transports):
                     yield (
                         f'{paths.show(option_path)} = "{address}": '
                         f"{paths.show(other_option_path)} is already "
                         f'bound to "{other_address}"'
                     )
                     break
-            bound.append((option_path, address, transports))
+            bound.add(address, (option_path, transports))
 
 
 def _transports(document: Document, option_path: OptionPath) -> str:

@@ -19,6 +19,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from meshlb.config import paths
+from meshlb.config.bound_addresses import BoundAddresses
 from meshlb.config.certificates.loading import (
     are_a_pair,
     read_certificates,
@@ -356,9 +357,9 @@ class Draft:
         self._move_buffering_to_pools("buffer_requests")
         self._move_buffering_to_pools("buffer_responses")
 
-        listeners_by_port: dict[int, list[ListenerDraft]] = {}
+        bound = BoundAddresses[ListenerDraft]()
+        usable = []
         for listener in self.listeners:
-            same_port = listeners_by_port.setdefault(listener.bind.port, [])
             self._drop_empty_pool_references(listener)
             self._finish_routes(listener)
             if not listener.routes[1:]:  # With fewer than two routes, the order does not matter.
@@ -371,9 +372,7 @@ class Draft:
                     listener.title,
                     ROUTE_LOST + "has nothing left to answer requests with; left out",
                 )
-            elif other := next(
-                (earlier for earlier in same_port if _binds_conflict(earlier, listener)), None
-            ):
+            elif other := _rival_of(listener, bound):
                 self.notes.add(
                     listener.place,
                     f"{listener.title}, at {listener.bind}",
@@ -381,11 +380,9 @@ class Draft:
                     "change one of them",
                 )
             else:
-                same_port.append(listener)
-        usable_ids = {
-            id(listener) for same_port in listeners_by_port.values() for listener in same_port
-        }
-        self.listeners = [listener for listener in self.listeners if id(listener) in usable_ids]
+                bound.add(listener.bind, listener)
+                usable.append(listener)
+        self.listeners = usable
         self._resolve_h2_conflicts()
         self._limit_proxy_tlvs()
         self._set_udp_health_checks()
@@ -915,9 +912,11 @@ def _certificate_error(options: Options, directory: Path) -> str:
     return "" if is_pair else f"{key} is not the key of this certificate"
 
 
-def _binds_conflict(one: ListenerDraft, other: ListenerDraft) -> bool:
-    """Return whether two listeners cannot both bind their addresses."""
-    # A commented-out listener binds nothing, and UDP ports are separate from TCP ports.
-    if one.waits_for or other.waits_for or (one.protocol == "udp") != (other.protocol == "udp"):
-        return False
-    return one.bind.meets(other.bind)
+def _rival_of(one: ListenerDraft, bound: BoundAddresses[ListenerDraft]) -> ListenerDraft | None:
+    """Return a listener in `bound` that keeps `one` from binding its address, if there is any."""
+    for _, other in bound.meeting(one.bind):
+        # A commented-out listener binds nothing, and UDP ports are separate from TCP ports.
+        is_same_transport = (one.protocol == "udp") == (other.protocol == "udp")
+        if is_same_transport and not (one.waits_for or other.waits_for):
+            return other
+    return None

@@ -31,7 +31,8 @@ _RULE_SET: Final = re.compile(
 """Has a group for each set of rules, in the order in which HAProxy evaluates them."""
 
 _MAY_REFUSE: Final = re.compile(
-    r"option (?:checkcache|http-restrict-req-hdr-names reject)|stats auth|ssl-f-use .* verify |"
+    r"option (?:checkcache|http-restrict-req-hdr-names (?:reject|delete))|"
+    r"stats auth|ssl-f-use .* verify |"
     r"filter (?!bwlim|cache|comp|fcgi-app|opent|trace)|http-request use-service|"
     r"http-\S*response (?:return|redirect|set-status [45])"
 )

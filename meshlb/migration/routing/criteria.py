@@ -13,6 +13,7 @@ import ipaddress
 import re
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import replace
+from operator import attrgetter
 from typing import Any, Final
 
 from meshlb.core.expressions import host_expression_of, path_expression_of
@@ -81,6 +82,8 @@ Condition = tuple[Case, ...]
 ALWAYS: Final[Condition] = (frozenset(),)
 NEVER: Final[Condition] = ()
 
+_is_positive: Final = attrgetter("is_positive")
+
 
 def one_of(criteria: Iterable[Criterion]) -> Condition:
     """Return the condition that at least one of `criteria` holds."""
@@ -139,7 +142,9 @@ def _add_criterion(case: Case, new: Criterion) -> Iterator[Case]:
     `new` is merged with a criterion on the same subject where possible: the prefixes `/a` and
     `/a/b` give `/a/b`. A contradiction yields nothing, and two globs may yield several cases.
     """
-    for existing in sorted_criteria(case):
+    # Two negations are never merged, and a case may have thousands, one for each `allow` rule.
+    related = case if new.is_positive else frozenset(filter(_is_positive, case))
+    for existing in sorted_criteria(related):
         # A plain host or path may settle a regular expression for it, whichever of them is new.
         for plain, regex in ((existing, new), (new, existing)):
             regex_matches = _regex_outcome(plain, regex)
@@ -159,8 +164,8 @@ def _add_criterion(case: Case, new: Criterion) -> Iterator[Case]:
             return
 
         intersect = _INTERSECTORS.get(new.option)
-        if intersect is None or not (existing.is_positive or new.is_positive):
-            continue  # Other options, and two negations, are not merged.
+        if intersect is None:
+            continue  # Other options are not merged.
         if existing.is_positive and new.is_positive:
             merged: Sequence[Criterion] | None = intersect(existing, new)
         else:

@@ -33,6 +33,28 @@ def test_each_further_customer_of_a_frontend_costs_the_same(rules: str) -> None:
     assert (most - more) / (more - few) < 1.01
 
 
+@pytest.mark.parametrize(
+    ("start", "line", "end"),
+    [
+        ("", "listen l@\n bind 10.0.0.@:80\n server s 10.0.0.1:81\n", ""),
+        (
+            "listen web\n bind :80\n server s 10.0.0.1:81\n",
+            " http-request allow if { src 10.0.@.0/24 }\n",
+            " http-request deny\n",
+        ),
+    ],
+    ids=["listeners", "allow rules"],
+)
+def test_each_further_listener_or_exception_costs_the_same(start, line, end) -> None:
+    def steps(count: int) -> int:
+        lines = "".join(line.replace("@", str(100 + 2 * n)) for n in range(count))
+        imported(text := f"defaults\n mode http\n{start}{lines}{end}")
+        return steps_of(partial(imported, text))
+
+    few, more, most = map(steps, (10, 40, 70))
+    assert (most - more) / (more - few) < 1.01
+
+
 PASS = "proxy_pass http://10.0.0.1;"
 NGINX_SHAPES = {
     "names": ("server {{ server_name {0}; location / {{ {1} }} }}", "a%d.test *.a%d.test "),
