@@ -245,7 +245,7 @@ NOT_IN_THE_SOURCE = {
     "Watchdog timeout",
     "if self.backlog",
     # From the files of HAProxy, nginx and Apache.
-    *("Host $host", "proxy_pass_request_headers off"),
+    *("Host $host", "proxy_pass_request_headers off", "redirect scheme"),
     *("balance source", "bind :::80", "cookie NAME insert", "cookie NAME prefix"),
     *("sticky cookie NAME", "balance uri", "hash $uri", "hash $request_uri", "stick on path"),
     *("http-check disable-on-404", "$request_uri ~ secret"),

@@ -45,6 +45,7 @@
     LIMIT(long, FIELDS_MAX, "core.protocols.http.fields") \
     LIMIT(long, SESSION_CACHE_KEY_BYTES_MAX, "proxy.decision_cache.decisions") \
     LIMIT(long, SCANNED_BYTES_MAX, "core.protocols.http.body_scanner") \
+    LIMIT(long, CONDITION_BYTES_MAX, "proxy.routing.conditions") \
     LIMIT(long, WORK_MAX, "proxy.routing.regex_budget") \
     LIMIT(long, REQUEST_ID_BYTES, "proxy.rewriting.headers") \
     /* The flags of a W3C `traceparent` field. */ \

@@ -22,6 +22,12 @@ from meshlb.core.protocols.tls.client_identity import ClientIdentity, identity_o
 from meshlb.proxy.filters.cors import Cors
 from meshlb.proxy.route_parts.host_path import HostPath
 
+CONDITION_BYTES_MAX: Final = 512 << 10
+"""The most bytes that the fast path reads for the conditions of routes; then Python routes.
+
+That is some ten milliseconds at worst, and allows a usual head about a thousand routes.
+"""
+
 CLIENTS_MAX: Final = 65_536
 """The most clients for which a route caches its network check; a full cache is emptied."""
 

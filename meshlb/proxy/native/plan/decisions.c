@@ -63,11 +63,6 @@ use_route(Facts *facts, PyObject *route)
     return GET(route, plan, route);
 }
 
-/* The most bytes that the conditions of routes read for one request, before Python routes it. That
- * is some ten milliseconds at worst, and allows a usual head about a thousand routes.
- */
-enum { CONDITION_BYTES_MAX = 512 << 10 };
-
 /* A path search, with the request that has to meet the conditions of each matching route. */
 typedef struct {
     /* It comes first, so that `meets_route_conditions` can cast its pointer to this struct. */
@@ -90,7 +85,8 @@ meets_route_conditions(PathSearch *search, PyObject *route)
     if (plan == NULL || AS(Plan, plan)->conditions == Py_None)
         return plan == NULL ? -1 : 1;
     /* Each route's cache key is read from the head again, whereas Python parses the head once. */
-    if ((route_search->bytes_read += route_search->facts->head.size) > CONDITION_BYTES_MAX) {
+    if ((route_search->bytes_read += route_search->facts->head.size) >
+        (size_t)CONDITION_BYTES_MAX) {
         route_search->needs_python = 1;
         return 1;
     }
