@@ -32,6 +32,7 @@ from meshlb.core.consensus.value import (
 )
 from meshlb.errors import RedisLimit
 from meshlb.records import dataclass
+from meshlb.redis.in_steps import Steps
 from meshlb.redis.keys.changes import (
     CommandError,
     KeyChange,
@@ -40,7 +41,7 @@ from meshlb.redis.keys.changes import (
     SeveralKeysError,
     adds_no_data,
     is_script,
-    retry_until_loaded,
+    retry_steps_until_loaded,
     steps_of,
 )
 from meshlb.redis.keys.document import Document, DocumentError, decode, encode
@@ -307,13 +308,13 @@ class ChangeAttempt:
         # If an earlier try has stored new parts, use them instead of splitting again.
         match content, self._new_parts:
             case (Elements(), PartRewrite() as element_parts):
-                yield from retry_until_loaded(partial(content.adopt_parts, element_parts))
+                yield from retry_steps_until_loaded(partial(content.adopt_parts, element_parts))
             case (ListItems(), ItemMove() as list_parts):
                 content.adopt_parts(list_parts)
             case (EntryStream(), NewChunks() as chunks):
                 content.adopt_parts(chunks)
 
-        value = _encode_if_fits(new_document)
+        value = yield from _encode_if_fits(new_document)
         keeps_content = value is not None and current is not None and value.data == current.data
         # A renewal stores no parts, for which a full store has no room. But a transaction stores
         # the old and the new value together, and may need the space that a split frees.
@@ -326,7 +327,7 @@ class ChangeAttempt:
             if is_bulk_add and self._parts.is_in_transaction:
                 cast("EntryStream", content).allow_moving_new_entries()
             yield _NeedsSplit(content)
-            value = _encode_if_fits(new_document)  # Elements may have moved to parts.
+            value = yield from _encode_if_fits(new_document)  # Elements may have moved to parts.
             is_too_large = value is None or len(value.data) > room_bytes
             if is_bulk_add and is_too_large and not self._parts.is_in_transaction:
                 raise SeveralKeysError
@@ -537,10 +538,12 @@ class ChangeAttempt:
         self._stored.frees_space = self._adds_no_data
         await self._parts.store(self.key, new_parts, self._stored)
         self._new_parts = new_parts
-        if isinstance(elements, Elements) and elements.division is None:
+        if not isinstance(elements, Elements):
+            elements.adopt_parts(new_parts)  # type: ignore[arg-type]  # from their `plan_parts`
+        elif elements.division is None:
             elements.move_all_to(cast("PartRewrite", new_parts))
         else:
-            elements.adopt_parts(new_parts)  # type: ignore[arg-type]  # from their `plan_parts`
+            await run_in_time_slices(elements.adopt_parts(cast("PartRewrite", new_parts)))
         return True
 
 
@@ -561,10 +564,13 @@ def decode_undivided(value: Value) -> Document | None:
     return None if _parts_of(document).names else document
 
 
-def _encode_if_fits(document: Document) -> Value | None:
+def _encode_if_fits(document: Document) -> Steps[Value | None]:
     """Return the stored form of `document`, or None if it is too large."""
+    diff = None
+    if isinstance(document.content, Elements) and document.content.division is not None:
+        diff = yield from document.content.diff_from_parts()
     try:
-        return encode(document)
+        return encode(document, diff)
     except DocumentError:
         return None
 

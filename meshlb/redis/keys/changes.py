@@ -259,6 +259,17 @@ def retry_until_loaded[T](work: Callable[[], T]) -> Generator[MissingError, None
             yield missing
 
 
+def retry_steps_until_loaded[T](
+    begin: Callable[[], Steps[T]],
+) -> Generator[MissingError | None, None, T]:
+    """Retry like `retry_until_loaded`, but work that pauses; `begin` starts it anew."""
+    while True:
+        try:
+            return (yield from begin())
+        except MissingError as missing:
+            yield missing
+
+
 class SteppedChange(ABC):
     """A `KeyChange` that may take long, such as a script, and so runs as a pausable generator."""
 
@@ -286,8 +297,8 @@ class SteppedChange(ABC):
 class PausableChange(SteppedChange):
     """A `KeyChange` that may go through many elements, and so is a generator; see `in_steps`.
 
-    The generator starts again after a `MissingError`, and may be abandoned wherever it yields. So
-    it must not have changed the document by then.
+    The generator starts again after a `MissingError`, so it must not have changed the document by
+    then. It may be abandoned wherever it yields, and the document is then dropped with it.
     """
 
     def __init__(self, change: Callable[[Document | None, int], Steps[KeyOutcome]]) -> None:
@@ -297,11 +308,7 @@ class PausableChange(SteppedChange):
         self, document: Document | None, now_ms: int, clock_ms: Clock
     ) -> Generator[MissingError | None, None, KeyOutcome]:
         """Apply the change, and return its outcome."""
-        while True:
-            try:
-                return (yield from self._change(document, now_ms))
-            except MissingError as missing:
-                yield missing
+        return retry_steps_until_loaded(partial(self._change, document, now_ms))
 
     def __call__(self, document: Document | None, now_ms: int) -> KeyOutcome:
         """Apply the change without pauses, as a script's command has to."""
@@ -465,11 +472,32 @@ def write_plan[E: (HashFields, SetMembers, Scores, ListItems)](
             elements = kind()
         elements.load(preload)
         elements.verify_count()  # Releases up to 0.8.0 could store too low a count.
-        is_changed, reply = change(elements)
-        if not is_changed:
-            return KeyOutcome(document, reply)
-        if not elements:
-            return KeyOutcome(None, reply, (*events, "del"))
-        return KeyOutcome(with_content(document, elements), reply, events)
+        return _write_outcome(document, elements, change(elements), events)
 
     return CommandPlan([KeyStep(key, change_key)], reads_all_elements=preload is None)
+
+
+def long_write_plan[E: (SetMembers, Scores)](
+    key: bytes, kind: type[E], change: Callable[[E], Steps[tuple[bool, Reply]]], *events: str
+) -> CommandPlan:
+    """Return a plan like `write_plan` with `ON_DEMAND`, for a change that is made in steps."""
+
+    def change_key(document: Document | None, now_ms: int) -> Steps[KeyOutcome]:
+        elements = content_of(document, kind)
+        if elements is None:
+            elements = kind()
+        elements.verify_count()
+        return _write_outcome(document, elements, (yield from change(elements)), events)
+
+    return CommandPlan([KeyStep(key, PausableChange(change_key))])
+
+
+def _write_outcome(
+    document: Document | None, elements: Content, result: tuple[bool, Reply], events: Sequence[str]
+) -> KeyOutcome:
+    is_changed, reply = result
+    if not is_changed:
+        return KeyOutcome(document, reply)
+    if not elements:
+        return KeyOutcome(None, reply, (*events, "del"))
+    return KeyOutcome(with_content(document, elements), reply, events)

@@ -16,7 +16,8 @@ import msgpack
 from meshlb.core.consensus.value import VALUE_BYTES_MAX, Value
 from meshlb.errors import RedisLimit, RefusalError
 from meshlb.records import dataclass
-from meshlb.redis.keys.elements import Division, Elements, FindPart, PartList
+from meshlb.redis.in_steps import without_pauses
+from meshlb.redis.keys.elements import Division, Elements, FindPart, PartList, PartsDiff
 from meshlb.redis.keys.elements import PartContent as PartContent
 from meshlb.redis.keys.list_items import ItemParts, ListItems
 from meshlb.redis.keys.scores import Ranking, Scores
@@ -88,8 +89,10 @@ def type_name(content: Content) -> str:
     return _CODECS_BY_TYPE[type(content)].name
 
 
-def encode(document: Document) -> Value:
+def encode(document: Document, diff: PartsDiff[Any] | None = None) -> Value:
     """Return the value in which `document` is stored.
+
+    `diff` is the result of its content's `diff_from_parts`, if the caller has that already.
 
     Raises:
         DocumentError: the value would have too many elements or bytes.
@@ -102,7 +105,8 @@ def encode(document: Document) -> Value:
     # The value of a divided key has only the list of its parts, and whatever is not in them.
     if isinstance(content, Elements) and content.division is not None:
         # `inline` has the elements that differ from the parts; `deleted` names those that are gone.
-        inline, deleted = content.diff_from_parts()
+        elements: Elements[Any] = content
+        inline, deleted = diff or without_pauses(elements.diff_from_parts())
         longest_length = max(len(inline), len(deleted))
         packed = [
             DIVIDED_VERSION,

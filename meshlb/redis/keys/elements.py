@@ -13,12 +13,19 @@ large, `plan_parts` merges them into new parts; the caller stores these, and cal
 
 from bisect import bisect_right
 from collections.abc import Callable, Collection, Generator, Iterable, Mapping, Sequence
-from itertools import starmap
+from itertools import chain, starmap
 from random import Random
 from typing import Any, Final, NamedTuple, Self
 from zlib import crc32
 
-from meshlb.redis.in_steps import Steps, consume, list_in_steps, sorted_in_steps
+from meshlb.redis.in_steps import (
+    Steps,
+    consume,
+    dict_in_steps,
+    for_each_batch,
+    list_in_steps,
+    sorted_in_steps,
+)
 from meshlb.redis.time_slices import in_batches
 
 INLINE_BYTES_MAX: Final = 16 * 1024
@@ -68,6 +75,9 @@ type PartContent = Mapping[Any, Any]
 
 type FindPart = Callable[[bytes], PartContent | None]
 """A function that returns a part's content, given its name; or None if it is not in memory."""
+
+type PartsDiff[V] = tuple[dict[bytes, V], list[bytes]]
+"""How a key differs from its parts: (added or changed elements, sorted deleted names)."""
 
 _ABSENT: Final = object()
 
@@ -385,16 +395,48 @@ class Elements[V](dict[bytes, V]):
 
     # Writing -----------------------------------------------------------------------------
 
-    def diff_from_parts(self) -> tuple[dict[bytes, V], list[bytes]]:
-        """Return the differences from the parts: (added or changed elements, deleted names)."""
+    def remove_in_steps(self, names: Sequence[bytes]) -> Steps[None]:
+        """Load and remove the distinct elements `names`, which all exist.
+
+        A `MissingError` can only come before the first removal.
+        """
+        division = self.division
+        if division is not None and len(names) > ELEMENTS_AT_ONCE_MAX:
+            if division.blocks_loop:
+                raise MissingError(())  # The caller retries in a task.
+            contents = division.part_contents(division.parts.names)
+            self._begin_bulk_change()
+            # Most of a set, such as a backlog of jobs, is loaded faster by whole parts.
+            if 2 * len(names) > len(self) and not division.is_fully_loaded:
+                yield from self._load_parts(division, contents.values())
+        yield from for_each_batch(names, self.load)
+        self.verify_count()
+        yield from for_each_batch(names, self._remove)
+
+    def _begin_bulk_change(self) -> None:
+        """Prepare for loading and changing many elements; a subclass may have to."""
+
+    def _remove(self, names: Iterable[bytes]) -> None:
+        for name in names:
+            del self[name]
+
+    def diff_from_parts(self) -> Steps[PartsDiff[V]]:
+        """Return the differences from the parts."""
         inline = dict(self)
         if self.division is None:
             return inline, []
-        # A loaded element that still has the value from its part need not be stored inline.
-        for name, value in self.division.loaded.items():
-            if inline.get(name, _ABSENT) == value:
-                del inline[name]
-        return inline, sorted(self.deleted_names())
+        deleted = [*self.division.deleted]
+
+        def compare(loaded: list[tuple[bytes, V]]) -> None:
+            for name, stored_value in loaded:
+                value = inline.get(name, _ABSENT)
+                if value is _ABSENT:
+                    deleted.append(name)
+                elif value == stored_value:  # The part has it, so it need not be stored inline.
+                    del inline[name]
+
+        yield from for_each_batch(self.division.loaded.items(), compare)
+        return inline, (yield from sorted_in_steps(deleted))
 
     def plan_parts(self, new_name: Callable[[], bytes]) -> Generator[None, None, PartRewrite]:
         """Build replacements for the parts with the most pending changes, to shrink the value.
@@ -402,7 +444,7 @@ class Elements[V](dict[bytes, V]):
         Nothing is stored or changed yet. The generator yields at each part, so that it can be
         paused. `new_name` returns a unique name for a new part.
         """
-        inline, deleted = self.diff_from_parts()
+        inline, deleted = yield from self.diff_from_parts()
         # A key without parts is treated as having one empty part, which covers all hashes.
         division = self.division or Division(PartList([0], [b""]), lambda name: {})
         changed_by_part: dict[bytes, list[bytes]] = {}
@@ -413,7 +455,7 @@ class Elements[V](dict[bytes, V]):
         if self.division is None:  # That empty part is not stored, so it must not be kept.
             parts_to_rewrite = {*changed_by_part}
         else:
-            parts_to_rewrite = _choose_parts_to_rewrite(changed_by_part, inline)
+            parts_to_rewrite = yield from _choose_parts_to_rewrite(changed_by_part, inline)
 
         # Apply the pending changes and deletions to copies of those parts.
         updated_contents: dict[bytes, dict[bytes, Any]] = {}
@@ -453,7 +495,9 @@ class Elements[V](dict[bytes, V]):
 
         # The first range has to begin at 0, even if the parts before it have become empty.
         new_starts[:1] = [0]
-        merged_elements = [name for part in parts_to_rewrite for name in changed_by_part[part]]
+        merged_elements = yield from list_in_steps(
+            chain.from_iterable(changed_by_part[part] for part in parts_to_rewrite)
+        )
         return PartRewrite(
             self.parts, PartList(new_starts, new_names), new_contents, merged_elements
         )
@@ -468,7 +512,7 @@ class Elements[V](dict[bytes, V]):
         self.clear()
         self.attach_parts(Division(rewrite.after, rewrite.contents.get), count)
 
-    def adopt_parts(self, rewrite: PartRewrite) -> None:
+    def adopt_parts(self, rewrite: PartRewrite) -> Steps[None]:
         """Switch to the parts of `rewrite`, which the caller has stored.
 
         Nothing happens if the key's list of parts has changed since `plan_parts` built them.
@@ -478,8 +522,9 @@ class Elements[V](dict[bytes, V]):
 
         # Another writer may have reset a merged element to its value in the old part. It is then
         # no longer inline, but differs from the new part, so it has to be in this dict.
-        self.load(rewrite.merged_elements)
-        merged = {*rewrite.merged_elements}
+        yield from for_each_batch(rewrite.merged_elements, self.load)
+        merged: set[bytes] = set()
+        yield from for_each_batch(rewrite.merged_elements, merged.update)
 
         # Work out again what is loaded and deleted, now relative to the new list of parts.
         old_division = self.division or Division(NO_PARTS, rewrite.contents.get)
@@ -487,41 +532,46 @@ class Elements[V](dict[bytes, V]):
         if old_division.is_fully_loaded or self.division is None:
             # Only the merged elements differ between the old and the new parts. Handling them in
             # bulk saves finding the part of each element.
-            division.loaded = {
-                name: value for name, value in old_division.loaded.items() if name not in merged
-            }
-            for new_content in rewrite.contents.values():
-                division.loaded.update(new_content)
+            division.loaded = yield from dict_in_steps(
+                old_division.loaded.items(), lambda name: name not in merged
+            )
+            new_items = chain.from_iterable(it.items() for it in rewrite.contents.values())
+            yield from for_each_batch(new_items, division.loaded.update)
             division.is_fully_loaded = True
             self.division = division
             return
-        for name in {*self, *old_division.loaded, *old_division.deleted, *rewrite.merged_elements}:
-            # This is None if the element's part was not rewritten.
-            content = rewrite.contents.get(division.part_of(name))
-            if content is None and name in merged:
-                continue  # Its part has become empty, and a neighbour has taken over that range.
-            if content is None and name in old_division.loaded:
-                division.loaded[name] = old_division.loaded[name]
-            elif content is None and name in old_division.deleted:
-                division.deleted.add(name)
-            elif content is not None and name in content:
-                division.loaded[name] = content[name]
+
+        def carry_over(names: list[bytes]) -> None:
+            for name in names:
+                # This is None if the element's part was not rewritten.
+                content = rewrite.contents.get(division.part_of(name))
+                if content is None and name in merged:
+                    continue  # Its part has become empty, and a neighbour has taken that range.
+                if content is None and name in old_division.loaded:
+                    division.loaded[name] = old_division.loaded[name]
+                elif content is None and name in old_division.deleted:
+                    division.deleted.add(name)
+                elif content is not None and name in content:
+                    division.loaded[name] = content[name]
+
+        known = {*self, *old_division.loaded, *old_division.deleted, *merged}
+        yield from for_each_batch(known, carry_over)
         self.division = division
 
 
 def _choose_parts_to_rewrite(
     changed_by_part: Mapping[bytes, Sequence[bytes]], inline: Mapping[bytes, object]
-) -> set[bytes]:
+) -> Steps[set[bytes]]:
     """Return the parts to rewrite, so that the key's value shrinks to half of its size limit.
 
     Args:
         changed_by_part: the names of the added, changed and deleted elements of each part.
         inline: the values of the added and changed elements, by name.
     """
-    sizes = {
-        part: sum([_size_bytes(name, inline.get(name)) for name in names])
-        for part, names in changed_by_part.items()
-    }
+    sizes: dict[bytes, int] = {}
+    for part, names in changed_by_part.items():
+        sizes[part] = sum([_size_bytes(name, inline.get(name)) for name in names])
+        yield
     remaining_bytes = sum(sizes.values())
     chosen: set[bytes] = set()
     for part in sorted(sizes, key=sizes.__getitem__, reverse=True):

@@ -69,6 +69,10 @@ class Scores(Elements[float]):
         copy.find_ranking = self.find_ranking
         return copy
 
+    def _begin_bulk_change(self) -> None:
+        if self._ranking is not None:
+            self._ranking.detach(self)
+
     def in_order(self) -> Sequence[ScoredElement]:
         """Return all elements by score, and then by name; the result is valid until a change.
 
@@ -125,6 +129,16 @@ class Ranking:
             self._move(old_scores, {name: scores.get(name) for name in old_scores})
         items: Sequence[ScoredElement] = self._items
         return items
+
+    def detach(self, scores: Scores) -> None:
+        """Stop following the changes of `scores`, as they will be too many to move one by one.
+
+        The order stays that of the stored key, which other commands may read in the meantime.
+        """
+        if self._latest_set is scores:
+            self._latest_set = scores.copied()
+            self._latest_set.old_scores = scores.old_scores
+            scores.old_scores = None
 
     def _move(self, before: _ScoresByName, after: _ScoresByName) -> None:
         """Move each element in `after` from its score in `before` to its new score."""

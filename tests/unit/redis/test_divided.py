@@ -514,9 +514,10 @@ async def test_a_member_that_is_added_again_while_its_emptied_part_is_dropped_st
         for member in removed:
             del version[member]
 
-    retry.adopt_parts(await run_in_time_slices(first.plan_parts(parts.new_part_name)))
+    rewrite = await run_in_time_slices(first.plan_parts(parts.new_part_name))
+    await run_in_time_slices(retry.adopt_parts(rewrite))
     assert len(retry.parts.names) == len(contents) - 1
-    assert retry.diff_from_parts() == ({members[0]: None}, [])
+    assert await run_in_time_slices(retry.diff_from_parts()) == ({members[0]: None}, [])
 
 
 async def test_bulk_writes_divide_a_key_before_it_exceeds_a_low_max_value() -> None:

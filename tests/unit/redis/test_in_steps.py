@@ -4,10 +4,13 @@ import random
 from collections.abc import Callable
 
 import pytest
+import trio
 
 from meshlb.redis import in_steps, time_slices
 from meshlb.redis.in_steps import sorted_in_steps, without_pauses
+from meshlb.redis.keys import elements
 from tests.fakes.redis_client import RedisClient
+from tests.fakes.values import ValuesInMemory
 
 ORDERS: dict[str, Callable[[int], int]] = {
     "ascending": lambda index: index,
@@ -96,3 +99,32 @@ async def test_a_draw_in_steps_repeats_members_only_if_asked_to(
     drawn = await client.texts("SRANDMEMBER", "set", -1_000)
     assert len(drawn) == 1_000
     assert {*drawn} <= {*members}
+
+
+@pytest.mark.parametrize("count", [900, 2_000])
+@pytest.mark.parametrize("removal", ["ZPOPMIN z {}", "ZREMRANGEBYSCORE z -inf ({}"])
+async def test_others_see_all_or_nothing_of_a_paused_removal_and_their_writes_stay(
+    removal: str, count: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    values = ValuesInMemory()
+    remover, other = RedisClient(values), RedisClient(values)
+    other.client.keyspace = remover.keyspace  # Clients of one node share the order of a set.
+    names = [f"m{index}" for index in range(3_000)]
+    await remover.ask("ZADD", "z", *(word for pair in enumerate(names) for word in pair))
+    monkeypatch.setattr(in_steps, "ELEMENTS_PER_STEP", 64)
+    monkeypatch.setattr(elements, "ELEMENTS_AT_ONCE_MAX", 128)
+    monkeypatch.setattr(time_slices, "TIME_SLICE_S_MAX", 0)
+    monkeypatch.setattr("meshlb.redis.keys.attempts.TIME_SLICE_S_MAX", -1)
+
+    lowest: list[str] = []
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(remover.ask, *removal.format(count).split())
+        while nursery.child_tasks:
+            lowest += await other.texts("ZRANGE", "z", 0, 0)
+            if len(lowest) == 20:
+                await other.ask("ZADD", "z", 9_999, "late")
+            await trio.lowlevel.checkpoint()
+
+    assert lowest.count(names[0]) > 20
+    assert {*lowest} <= {names[0], names[count]}
+    assert await other.texts("ZRANGE", "z", 0, -1) == [*names[count:], "late"]

@@ -3,8 +3,8 @@
 Each command has a planner, which parses the arguments and returns a plan (see `keys.changes`). For
 a write, the planner gives `write_plan` a function that changes the members in place, and returns
 (whether it has changed anything, the reply). The string after it is the keyspace event, and
-`preload` names the members that have to be loaded if the set is large; `ON_DEMAND` leaves that to
-the function. The steps of an `atomic_plan` run in order and atomically.
+`preload` names the members that have to be loaded if the set is large; `long_write_plan` leaves
+that to the function. The steps of an `atomic_plan` run in order and atomically.
 """
 
 from typing import Final
@@ -16,18 +16,17 @@ from meshlb.redis.commands.types.elements import (
     read_all_planner,
     read_each_planner,
     read_elements_planner,
-    remove_all,
     remove_planner,
     scan_planner,
 )
-from meshlb.redis.in_steps import without_pauses
+from meshlb.redis.in_steps import Steps
 from meshlb.redis.keys.changes import (
-    ON_DEMAND,
     CommandPlan,
     KeyOutcome,
     KeyStep,
     PutBackChange,
     content_of,
+    long_write_plan,
     read_plan,
     write_plan,
 )
@@ -64,15 +63,15 @@ def _pop(arguments: Request) -> CommandPlan:
     count = integer(options[0], NOT_POSITIVE, least=0) if options else 1
     draw = RandomDraw(count)
 
-    def change(members: SetMembers) -> tuple[bool, Reply]:
-        popped = without_pauses(draw.pick_from(members))
-        members.load(popped)
-        is_changed = remove_all(members, popped) > 0
+    def change(members: SetMembers) -> Steps[tuple[bool, Reply]]:
+        popped = yield from draw.pick_from(members)
+        yield from members.remove_in_steps(popped)
+        is_changed = bool(popped)
         if options:  # With a count, the reply is a set even if it has only one member.
             return is_changed, SetReply(popped)
         return is_changed, popped[0] if popped else None
 
-    return write_plan(key, SetMembers, change, "spop", preload=ON_DEMAND)
+    return long_write_plan(key, SetMembers, change, "spop")
 
 
 @COMMANDS.atomic_plan("SMOVE", 3)

@@ -3,8 +3,8 @@
 Each command has a planner, which parses the arguments and returns a plan (see `keys.changes`). For
 a write, the planner gives `write_plan` a function that changes the set in place, and returns
 (whether it has changed anything, the reply). The string after it is the keyspace event. `preload`
-names the members that have to be loaded if the set is large; `ON_DEMAND` leaves that to the
-function.
+names the members that have to be loaded if the set is large; `long_write_plan` leaves that to
+the function.
 
 A `ScoredElement` is (score, member), and its rank is its index in ascending order. A range is
 handled in two stages, because the arguments are parsed before the set is read. For
@@ -25,7 +25,6 @@ from meshlb.redis.commands.types.elements import (
     random_draw_planner,
     read_each_planner,
     read_elements_planner,
-    remove_all,
     remove_planner,
     scan_planner,
     store_plan,
@@ -42,6 +41,7 @@ from meshlb.redis.keys.changes import (
     CommandError,
     CommandPlan,
     long_read_plan,
+    long_write_plan,
     read_plan,
     write_plan,
 )
@@ -157,18 +157,16 @@ def _pop_planner(*, highest: bool) -> Planner:
         key, *options = arguments
         count = integer(options[0], NOT_POSITIVE, least=0) if options else 1
 
-        def change(scores: Scores) -> tuple[bool, Reply]:
+        def change(scores: Scores) -> Steps[tuple[bool, Reply]]:
             items = scores.in_order()
             popped = _items_at(_all_ranks(items, is_reversed=highest)[:count], items)
-            is_changed = _remove_items(scores, popped) > 0
+            is_changed = (yield from _remove_items(scores, popped)) > 0
             if options:
-                return is_changed, _with_scores(popped)
+                return is_changed, (yield from _with_scores(popped))
             # Without a count, the reply is a flat [member, score], even in RESP3.
             return is_changed, [value for item in popped for value in item[::-1]]
 
-        return write_plan(
-            key, Scores, change, "zpopmax" if highest else "zpopmin", preload=ON_DEMAND
-        )
+        return long_write_plan(key, Scores, change, "zpopmax" if highest else "zpopmin")
 
     return plan
 
@@ -221,17 +219,14 @@ def _items_at(ranks: range, items: Sequence[ScoredElement]) -> Sequence[ScoredEl
     return items[ranks.start : ranks.stop]
 
 
-def _with_scores(items: Sequence[ScoredElement]) -> MapReply:
-    return MapReply(map(_MEMBER_AND_SCORE, items))
+def _with_scores(items: Sequence[ScoredElement]) -> Steps[MapReply]:
+    return MapReply((yield from list_in_steps(map(_MEMBER_AND_SCORE, items))))
 
 
-def _remove_items(scores: Scores, items: Sequence[ScoredElement]) -> int:
-    members = [member for _, member in items]
-    # Most of a set, such as a backlog of jobs, is loaded faster by whole parts than by names.
-    scores.load(None if 2 * len(members) > len(scores) else members)
-    # Releases up to 0.8.0 could store too low a count, which must not get the key deleted.
-    scores.verify_count()
-    return remove_all(scores, members)
+def _remove_items(scores: Scores, items: Sequence[ScoredElement]) -> Steps[int]:
+    members = yield from list_in_steps(map(itemgetter(1), items))
+    yield from scores.remove_in_steps(members)
+    return len(members)
 
 
 class _Limit(NamedTuple):
@@ -349,7 +344,7 @@ def _range_plan(key: bytes, select_ranks: _RankSelector, options: _RangeOptions)
         # This is a copy, which stays valid while other commands use the order.
         selected = _items_at(limit.apply_to(select_ranks(items)), items)
         if with_scores:
-            return MapReply((yield from list_in_steps(map(_MEMBER_AND_SCORE, selected))))
+            return (yield from _with_scores(selected))
         return (yield from list_in_steps(member for _, member in selected))
 
     return long_read_plan(key, _EMPTY, answer)
@@ -436,12 +431,12 @@ def _remove_range_planner(parse_range: _RangeParser, event: str) -> Planner:
         key, low, high = arguments
         select_ranks = parse_range(low, high)
 
-        def change(scores: Scores) -> tuple[bool, Reply]:
+        def change(scores: Scores) -> Steps[tuple[bool, Reply]]:
             items = scores.in_order()
-            count = _remove_items(scores, _items_at(select_ranks(items), items))
+            count = yield from _remove_items(scores, _items_at(select_ranks(items), items))
             return count > 0, count
 
-        return write_plan(key, Scores, change, event, preload=ON_DEMAND)
+        return long_write_plan(key, Scores, change, event)
 
     return plan
 
