@@ -302,26 +302,33 @@ class PausableChange(SteppedChange):
     """
 
     def __init__(self, change: Callable[[Document | None, int], Steps[KeyOutcome]]) -> None:
-        self._change = change
+        self.begin = change
 
     def steps(
         self, document: Document | None, now_ms: int, clock_ms: Clock
     ) -> Generator[MissingError | None, None, KeyOutcome]:
         """Apply the change, and return its outcome."""
-        return retry_steps_until_loaded(partial(self._change, document, now_ms))
+        return retry_steps_until_loaded(partial(self.begin, document, now_ms))
 
     def __call__(self, document: Document | None, now_ms: int) -> KeyOutcome:
         """Apply the change without pauses, as a script's command has to."""
-        return without_pauses(self._change(document, now_ms))
+        return without_pauses(self.begin(document, now_ms))
 
     def if_quick(self, document: Document | None, now_ms: int) -> KeyOutcome | None:
         """Return the outcome if the change takes a single step; otherwise None."""
         try:
-            next(self._change(document, now_ms))
+            next(self.begin(document, now_ms))
         except StopIteration as stop:
             outcome: KeyOutcome = stop.value
             return outcome
         return None
+
+
+def apply_in_steps(change: KeyChange, document: Document | None, now_ms: int) -> Steps[KeyOutcome]:
+    """Apply `change` within a `PausableChange`, with its pauses if it has any."""
+    if isinstance(change, PausableChange):
+        return (yield from change.begin(document, now_ms))
+    return change(document, now_ms)
 
 
 def is_script(change: KeyChange) -> bool:

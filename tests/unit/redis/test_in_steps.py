@@ -102,7 +102,9 @@ async def test_a_draw_in_steps_repeats_members_only_if_asked_to(
 
 
 @pytest.mark.parametrize("count", [900, 2_000])
-@pytest.mark.parametrize("removal", ["ZPOPMIN z {}", "ZREMRANGEBYSCORE z -inf ({}"])
+@pytest.mark.parametrize(
+    "removal", ["ZPOPMIN z {}", "ZMPOP 1 z MIN COUNT {}", "ZREMRANGEBYSCORE z -inf ({}"]
+)
 async def test_others_see_all_or_nothing_of_a_paused_removal_and_their_writes_stay(
     removal: str, count: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:

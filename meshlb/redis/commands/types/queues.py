@@ -20,6 +20,7 @@ from meshlb.redis.clients.client import ClientState
 from meshlb.redis.commands.blocking import UndoPop, block_until_reply, deadline_of, first_reply_from
 from meshlb.redis.commands.running import Call, run
 from meshlb.redis.commands.table import AsyncHandler, Command, Planner
+from meshlb.redis.in_steps import Steps
 from meshlb.redis.keys.changes import (
     SYNTAX_ERROR,
     WRONG_TYPE,
@@ -27,8 +28,10 @@ from meshlb.redis.keys.changes import (
     CommandPlan,
     KeyOutcome,
     KeyStep,
+    PausableChange,
     PutBackChange,
     SeveralKeysError,
+    apply_in_steps,
 )
 from meshlb.redis.keys.document import Document
 from meshlb.redis.keys.keyspace import Keyspace, error_reply
@@ -78,17 +81,17 @@ def multi_pop_plan(arguments: Request, pop_planners: Mapping[bytes, Planner]) ->
     def step_for(key: bytes) -> KeyStep:
         ((_, change),) = pop([key, count]).steps
 
-        def pop_unless_done(document: Document | None, now_ms: int) -> KeyOutcome:
+        def pop_unless_done(document: Document | None, now_ms: int) -> Steps[KeyOutcome]:
             popped_by_key.pop(key, None)  # A step may run again, so forget its earlier result.
             if popped_by_key:
                 return KeyOutcome(document, None)
-            outcome = change(document, now_ms)
+            outcome = yield from apply_in_steps(change, document, now_ms)
             has_popped = outcome.document is not document
             if has_popped:
                 popped_by_key[key] = outcome.reply
             return outcome
 
-        return KeyStep(key, pop_unless_done)
+        return KeyStep(key, PausableChange(pop_unless_done))
 
     def reply(replies: Sequence[Reply]) -> Reply:
         for key, popped in popped_by_key.items():
