@@ -679,7 +679,7 @@ class Exchange(ResponseReceiver):
 
         if self.body_transform is not None:
             response, body = self.body_transform.begin(response, body)
-        response, added_lines = response_editing.head_for_client(state, response, upstream)
+        response, added_lines = response_editing.head_for_client(state, response, body, upstream)
         state.note_response_started(response.status, len(body))
         # Now and then an exchange is sampled, to check that the pool's sticky rules work.
         if (

@@ -18,11 +18,12 @@ from meshlb.upstream.connections.http1 import Upstream
 
 
 def head_for_client(
-    state: RequestState, response: ResponseHead, sender: Upstream | KnownSession | None
+    state: RequestState, response: ResponseHead, body: bytes, sender: Upstream | KnownSession | None
 ) -> tuple[ResponseHead, bytes]:
     """Return a backend's `response` as the client gets it, and the field lines to add to it.
 
     Args:
+        body: the first part of the response's body.
         sender: any object whose `backend` has sent the response; None if that is not known.
     """
     decision = state.decision  # The choice of a backend, and of a sticky cookie if one is due.
@@ -36,7 +37,7 @@ def head_for_client(
 
     editing_filters = state.route.filters.edit_response
     if editing_filters and state.request is not None and sender is not None:
-        edited = FilteredResponse(response, sender.backend.address)
+        edited = FilteredResponse(response, body, sender.backend.address)
         for route_filter in editing_filters:
             route_filter.edit_response(state, state.request, edited)
         response = edited.head

@@ -310,7 +310,7 @@ def response_head(
         body_editor = route.filters.body_transformer(request, backend.address)
         if body_editor is not None:
             response, body = body_editor.begin(response, body)
-    response, added_lines = response_editing.head_for_client(state, response, session)
+    response, added_lines = response_editing.head_for_client(state, response, body, session)
     return response.status, response.line + response.lines_to_forward + added_lines, body
 
 

@@ -301,10 +301,12 @@ class FilteredResponse:
 
     Attributes:
         head: may be shared with other requests, so a filter replaces it instead of changing it.
+        body: the first part of the body.
         origin: the address of the backend.
         added_lines: header lines that are added to `head` for this client only.
     """
 
     head: ResponseHead
+    body: bytes
     origin: Address
     added_lines: bytes = b""

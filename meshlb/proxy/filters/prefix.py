@@ -38,6 +38,9 @@ _URL_FIELDS: Final = (b"location", b"content-location", b"link", b"refresh")
 
 _PREFIX_LINE: Final = b"X-Forwarded-Prefix: %b\r\n"
 
+_begins_with_tag = re.compile(rb"(?:[0-9A-Fa-f]+\r\n)?\s*<").match
+"""Matches the start of a body with markup, which may follow the size of its first chunk."""
+
 _is_html = re.compile(rb"(?i)(?:text/html|application/xhtml\+xml)\b").match
 
 
@@ -147,7 +150,7 @@ class Prefix(Filter):
         self, state: FilteredRequest, request: RequestHead, response: FilteredResponse
     ) -> None:
         if self.redirects_to_slash:
-            response.head = self._redirect_to_slash(response.head, request)
+            response.head = self._redirect_to_slash(response.head, response.body, request)
         response.head = self._map_response(response.head, request, response.origin)
 
     def edit_upgrade_response(
@@ -155,12 +158,15 @@ class Prefix(Filter):
     ) -> ResponseHead:
         return self._map_response(response, request, origin)
 
-    def _redirect_to_slash(self, response: ResponseHead, request: RequestHead) -> ResponseHead:
+    def _redirect_to_slash(
+        self, response: ResponseHead, body: bytes, request: RequestHead
+    ) -> ResponseHead:
         """Redirect browsers from a bare prefix to the URL with a slash, if `response` is a page.
 
         Relative links on the page would otherwise miss the backend. A client that does not ask for
         a page, or accepts anything, gets the backend's response, because such clients may not
-        follow redirects. A browser may take any response without a `Content-Type` for a page.
+        follow redirects. A browser may take any response without a `Content-Type` for a page. For a
+        client that sends no `Accept`, the start of the `body` has to look like HTML.
         """
         if response.status != 200 or request.method not in (b"GET", b"HEAD"):
             return response
@@ -170,7 +176,10 @@ class Prefix(Filter):
         # From here on the response depends on `Accept`, which caches have to know.
         with_vary = response.with_fields(b"Vary: Accept\r\n" + response.lines_to_forward)
         accept = request.field(b"accept")
-        wants_page = content_type is not None if accept is None else b"text/html" in accept.lower()
+        if accept is None:
+            wants_page = content_type is not None or _begins_with_tag(body) is not None
+        else:
+            wants_page = b"text/html" in accept.lower()
         if not wants_page:
             return with_vary
         _, question_mark, query = request.target.partition(b"?")

@@ -328,3 +328,5 @@ async def test_a_browser_gets_the_slash_after_a_prefix_for_a_page_without_a_type
         for accept, status in ((b"*/*", 200), (b"text/html", 302)):
             _, answer = await exchange(client, backend, get(b"/app", b"Accept: " + accept), page)
             assert answer.status == status
+        for response, status in ((page, 302), (ok_chunked(b"{}"), 200)):  # There is no `Accept`.
+            assert (await exchange(client, backend, get(b"/app"), response))[1].status == status
