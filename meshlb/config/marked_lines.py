@@ -15,6 +15,7 @@ MARK: Final = "#0.11:"
 
 MARKED_OPTIONS: Final = (
     "client_header",
+    "drop_underscore_headers",
     "ephemeral",
     "login_host",
     "preempt",
