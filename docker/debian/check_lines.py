@@ -26,6 +26,7 @@ from meshlb.text import saved_files
 
 MARKED_VALUES: dict[str, tuple[Any, str]] = {
     "client_header": (Literal["X-Forwarded-For", "Forwarded"], '"X-Forwarded-For" or "Forwarded"'),
+    "drop_underscore_headers": (StrictBool, "true or false"),
     "ephemeral": (StrictBool, "true or false"),
     "login_host": (Literal["host", "forwarded"], '"host" or "forwarded"'),
     "preempt": (StrictBool, "true or false"),
