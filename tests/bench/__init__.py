@@ -24,6 +24,7 @@ run, unless another peer is named. `frame` says what a bench is.
 - A collector without power costs its devices 10 s of syslog, and a stopped one 2 s, or 10 s with
   `transparent` (`collectors`).
 - No event splits a room, and no planned event loses an edit (`rooms`, `editors`).
+- Ten times the size costs at most 15 times as much, and stalls a node for 100 ms (`tenfold`).
 - At 3 and 10 times its capacity, a node serves 80 and 50 % of it, and answers `/readyz` within 1 s
   (`overload`).
 - Ingress objects (`ingresses`): a start with 1,000 and 3,000 takes 3 and 6 s of CPU, and a new one
