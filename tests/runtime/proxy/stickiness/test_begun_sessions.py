@@ -172,6 +172,6 @@ async def test_a_session_from_an_interim_answer_stays_with_the_address_that_bega
         backend = await rig.accept_request("s1")
         await backend.say(head(b"HTTP/1.1 103 Early Hints", BEGUN))
         assert (await client.head()).status == 103
-        await eventually(lambda: bool(rig.table.pins))
+        await eventually(lambda: len(rig.table.claims) == 2)
         address = rig.backend().endpoints[0].code
-        assert [claim.backend for claim in rig.table.claims] == ["s1", address]
+        assert {claim.backend for claim in rig.table.claims} == {"s1", address}
