@@ -224,7 +224,7 @@ class ProxyCounters:
     access_lines_lost: int = 0
     """Lines of access logs that could not be written."""
     access_lines_over_limit: int = 0
-    """Those of the lost lines that were dropped because too many were waiting."""
+    """The lost lines that were dropped because too many lines were waiting."""
     failing_access_logs: Counter[str] = field(default_factory=Counter)
     """1 for each log whose last batch has failed, by its destination, a newline and the reason."""
     spans_lost: int = 0
