@@ -17,7 +17,7 @@ is used up.
 """
 
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Set
 from typing import Any, ClassVar, Final
 
 from meshlb.cache_budget import GRANT_BYTES, budget
@@ -241,6 +241,12 @@ class RecentCache[K, V]:
         """Remove `key` from the cache."""
         self.current.pop(key, None)
         self._previous.pop(key, None)
+
+    def drop_all(self, keys: Set[object]) -> None:
+        """Remove `keys` from the cache; that is fast if few of them are in it."""
+        for generation in (self.current, self._previous):
+            for key in generation.keys() & keys:
+                del generation[key]
 
     def age(self, now: float) -> float:
         """Drop the records that were not used since the last call; return when to call again."""

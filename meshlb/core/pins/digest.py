@@ -21,7 +21,7 @@ import hashlib
 import operator
 import struct
 from array import array
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from typing import cast
 
 from meshlb.core.pins.change_counters import CHANGE_COUNTERS, counter_index_of
@@ -45,6 +45,9 @@ _EMPTY_TABLE_CHECKSUMS = (0,) * BUCKETS
 _BUCKET_SHIFT = 8 * SESSION_KEY_BYTES - BUCKET_BITS
 
 assert 1 << BUCKET_BITS == BUCKETS
+
+RecordHasher = Callable[[bytes, int, int], Hash64]
+"""A function that returns the hash of a record from its key, epoch and stamp."""
 
 
 def bucket_of(key: SessionKey) -> BucketNumber:
@@ -77,6 +80,19 @@ def record_hash(key: SessionKey, pin: Pin) -> Hash64:
         + _encode_names(pin.backend, pin.claimer, pin.pool, pin.by)
     )
     return _hash_from_bytes(hasher.digest(), "big")
+
+
+def record_hasher(model: Pin) -> RecordHasher:
+    """Return a `record_hash` that needs no `Pin`, for pins with the names and rank of `model`."""
+    names = _encode_names(model.backend, model.claimer, model.pool, model.by)
+    rank = int(model.rank)
+
+    def hash_record(key: bytes, epoch: int, stamp_ms: int) -> Hash64:
+        hasher = _BLANK_HASHER.copy()
+        hasher.update(_FIXED_FIELDS.pack(key, epoch, rank, stamp_ms) + names)
+        return _hash_from_bytes(hasher.digest(), "big")
+
+    return hash_record
 
 
 @functools.lru_cache(NAMES_CACHED_MAX)
@@ -172,3 +188,11 @@ class Buckets:
         self._checksums[bucket] ^= hashed
         self._total ^= hashed
         self.unsaved_buckets.add(bucket)
+
+    def toggle_hashes(self, hashes: Mapping[bytes, int]) -> None:
+        """Do as `toggle` for many records, whose hashes are known."""
+        for key, hashed in hashes.items():
+            bucket = key[0] << 4 | key[1] >> 4  # `bucket_of`, inlined
+            self._checksums[bucket] ^= hashed
+            self._total ^= hashed
+            self.unsaved_buckets.add(bucket)

@@ -19,13 +19,19 @@ import contextlib
 import struct
 from bisect import bisect_left
 from collections import Counter
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from itertools import chain
 from operator import itemgetter
 from typing import Final
 
-from meshlb.core.pins.digest import bucket_of, bucket_range, record_hash
-from meshlb.core.pins.pin import LIFETIME_S_MAX, MS_PER_S
+from meshlb.core.pins.digest import (
+    RecordHasher,
+    bucket_of,
+    bucket_range,
+    record_hash,
+    record_hasher,
+)
+from meshlb.core.pins.pin import LIFETIME_S_MAX, MS_PER_S, Pin
 from meshlb.errors import StoreError, WireError
 from meshlb.model import SESSION_KEY_BYTES, SessionKey
 from meshlb.records import dataclass
@@ -35,6 +41,7 @@ from meshlb.store.pins.packing import (
     EXPIRED_FLAG,
     TOMBSTONE,
     VALID_FLAGS,
+    VALUE,
     VALUE_BYTES,
     has_valid_length,
     unpack,
@@ -74,6 +81,29 @@ assert _RECORD.size == PACKED_PIN_BYTES
 
 StoredRecord = tuple[bytes, bytes]
 """A session key and its packed pin, as LMDB stores them."""
+
+
+def stored_hashes(
+    records: Iterable[StoredRecord], unpack_pin: Callable[[bytes], Pin | None]
+) -> dict[bytes, int]:
+    """Return the hash of each record by its key; `unpack_pin` returns None for a damaged one.
+
+    Only one record is unpacked for each combination of names and flags.
+    """
+    hashers: dict[tuple[int, int, int, int], RecordHasher] = {}
+    hashes: dict[bytes, int] = {}
+    for key, value in records:
+        if len(value) < VALUE_BYTES:
+            unpack_pin(value)  # This reports the damage.
+            continue
+        stamp_and_claimer, expiry_and_pool, epoch, backend, flags = VALUE.unpack_from(value)
+        shared = (stamp_and_claimer & 0xFFFF, expiry_and_pool & 0xFFFF, backend, flags)
+        if (hasher := hashers.get(shared)) is None:
+            if (model := unpack_pin(value)) is None:
+                continue
+            hasher = hashers[shared] = record_hasher(model)
+        hashes[key] = hasher(key, epoch, stamp_and_claimer >> 16)
+    return hashes
 
 
 def add_to_checksums(

@@ -70,6 +70,7 @@ from meshlb.store.pins.bulk import (
     PackedRun,
     StoredRecord,
     make_run,
+    stored_hashes,
 )
 from meshlb.store.pins.checkpoints import Checkpointer
 from meshlb.store.pins.database import PinDatabase, continue_after
@@ -78,6 +79,7 @@ from meshlb.store.pins.incoming_table import IncomingTable
 from meshlb.store.pins.long_version_pins import rewritten_version_pins
 from meshlb.store.pins.packing import (
     belongs_to,
+    count_similar,
     is_flagged_expired,
     is_redundant_with,
     name_numbers_in,
@@ -858,6 +860,25 @@ class LmdbPins:
         if self.degraded is not None or self.has_replaced:
             return 0
 
+        value_of = partial(self._database.committed_value, self._journal.batch)
+        result = self._sweep.examine_due_pins(value_of, now, limit)
+        if result is None:
+            result = self._continue_round(now, limit)
+
+        for key in result.provisional:
+            self.on_provisional.notify(key)
+        # Checksums and pins have to be committed together, so commit what the callbacks have put,
+        # such as prolonged tombstones, before the removals.
+        self.commit()
+        if result:
+            is_written = self.degraded is None and self._commit_expired(result)
+            # A round repeats what could not be written, and frees the names of removed records.
+            if not is_written or self._is_out_of_name_numbers:
+                self._sweep.repeat_round()
+        return len(result)
+
+    def _continue_round(self, now: float, limit: int) -> SweepResult:
+        """Examine the next `limit` records of the table; at its end, free the unused names."""
         stored, last_key = self._database.committed_page(
             self._journal.batch, self._sweep.cursor, limit
         )
@@ -874,15 +895,7 @@ class LmdbPins:
                 self.force_commit(to_tables=True)
             if not self._journal.batch.generation or (should_free_names and not self.degraded):
                 self._free_names()
-
-        for key in result.provisional:
-            self.on_provisional.notify(key)
-        # Checksums and pins have to be committed together, so commit what the callbacks have put,
-        # such as prolonged tombstones, before the removals.
-        self.commit()
-        if result and self.degraded is None:
-            self._commit_expired(result)
-        return len(result)
+        return result
 
     def _try_prolong_tombstone(self, key: SessionKey) -> bool:
         """Return whether `tombstone_keeper` has prolonged the tombstone of `key`."""
@@ -894,24 +907,21 @@ class LmdbPins:
         )
 
     @fatal("the commits of the stores")
-    def _commit_expired(self, expired: SweepResult) -> None:
-        """Commit a sweep's removals and expired flags; restore counts and checksums on failure."""
+    def _commit_expired(self, expired: SweepResult) -> bool:
+        """Commit a sweep's removals and expired flags; if that fails, undo it and return False."""
         rows: PinRows = dict.fromkeys(expired.removed)
         rows.update(expired.newly_flagged)
-        removed_pins = [
-            (key, self._database.unpack(value)) for key, value in expired.removed.items()
-        ]
+        removed_hashes = stored_hashes(expired.removed.items(), self._database.unpack)
         no_longer_counted = [
-            pin
-            for value in expired.no_longer_counted
+            (pin, count)
+            for value, count in count_similar(expired.no_longer_counted)
             if (pin := self._database.unpack(value)) is not None
         ]
 
         def update_counts_and_checksums(by: int) -> None:
-            for pin in no_longer_counted:
-                self._database.tables.counts.change(pin, by)
-            for key, removed in removed_pins:
-                self.buckets.toggle(key, removed)  # This is an XOR, so a second call undoes it.
+            for pin, count in no_longer_counted:
+                self._database.tables.counts.change(pin, by * count)
+            self.buckets.toggle_hashes(removed_hashes)  # It is an XOR, so a second call undoes it.
 
         update_counts_and_checksums(-1)
         try:
@@ -919,10 +929,10 @@ class LmdbPins:
         except StoreError as error:
             update_counts_and_checksums(1)
             self._degrade(str(error))
-            return
+            return False
         self.quota.records -= len(expired.removed)
-        for key in (*expired.removed, *(key for key, _ in expired.newly_flagged)):
-            self._cache.drop(key)
+        self._cache.drop_all(rows.keys())
+        return True
 
     # Closing -----------------------------------------------------------------------------
 

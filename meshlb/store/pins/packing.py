@@ -14,7 +14,8 @@ its key was pinned again, and the rank says how firmly the cluster has agreed on
 """
 
 import struct
-from collections.abc import Iterable, Mapping
+from collections import Counter
+from collections.abc import Iterable, Mapping, Sequence
 from itertools import chain
 
 from meshlb.core.pins.pin import MS_PER_S, NEVER, NO_BACKEND, Pin
@@ -36,13 +37,15 @@ TOMBSTONE = NAMES_MAX
 """The backend number that marks a tombstone."""
 _NAME_NUMBERS = struct.Struct("<H6xH10xH")
 """The numbers of the claimer, the pool and the backend."""
+_SHARED_FIELDS = struct.Struct("<H6xH10xHB")
+"""The fields in which few pins differ: those three numbers, and the flags."""
 _FLAGS_OFFSET = VALUE_BYTES - 1
 _SOURCE_MASK = 0x0F
 _RANK_SHIFT = 4
 _RANK_MASK = 0x03
 RANK_BITS = _RANK_MASK << _RANK_SHIFT
 """The bits of the rank. If none is set, the cluster has not agreed on the pin."""
-_VALID_LENGTHS = (VALUE_BYTES, VALUE_BYTES + DEADLINE_BYTES)
+VALID_LENGTHS = (VALUE_BYTES, VALUE_BYTES + DEADLINE_BYTES)
 
 _SOURCES = tuple(KeySource)
 _SOURCE_NUMBERS = {source: number for number, source in enumerate(_SOURCES)}
@@ -100,7 +103,7 @@ def unpack(value: bytes, names: NameNumbers | Mapping[int, str]) -> Pin:
 
 def has_valid_length(value: bytes) -> bool:
     """Return whether `value` has one of the two lengths that `pack` produces."""
-    return len(value) in _VALID_LENGTHS
+    return len(value) in VALID_LENGTHS
 
 
 def name_numbers_in(values: Iterable[bytes]) -> set[int]:
@@ -109,6 +112,13 @@ def name_numbers_in(values: Iterable[bytes]) -> set[int]:
         _NAME_NUMBERS.unpack_from(value) for value in values if len(value) >= VALUE_BYTES
     }
     return set(chain.from_iterable(combinations)) - {TOMBSTONE}
+
+
+def count_similar(values: Sequence[bytes]) -> list[tuple[bytes, int]]:
+    """Return one packed pin for each combination of names and flags, and how many have that."""
+    combinations = list(map(_SHARED_FIELDS.unpack_from, values))
+    examples = dict(zip(combinations, values, strict=True))
+    return [(examples[shared], count) for shared, count in Counter(combinations).items()]
 
 
 def packed_number(names: NameNumbers, name: str) -> bytes:
@@ -132,9 +142,9 @@ def is_flagged_expired(value: bytes) -> bool:
 
 def with_expired_flag(value: bytes) -> bytes:
     """Return the packed pin with the flag for expired set."""
-    return (
-        value[:_FLAGS_OFFSET] + bytes((value[_FLAGS_OFFSET] | EXPIRED_FLAG,)) + value[VALUE_BYTES:]
-    )
+    flagged = bytearray(value)
+    flagged[_FLAGS_OFFSET] |= EXPIRED_FLAG
+    return bytes(flagged)
 
 
 def with_shifted_times(value: bytes, by_ms: int) -> bytes:

@@ -23,13 +23,11 @@ import contextlib
 import math
 import threading
 import time
-from collections.abc import Iterator
 from itertools import islice
 from pathlib import Path
 from typing import Final, Self
 
 import msgpack
-from sortedcontainers import SortedList
 
 from meshlb.errors import StoreError
 from meshlb.store.integrity import PINS
@@ -43,6 +41,7 @@ from meshlb.store.journal import (
     new_generation,
     numbered_entries,
 )
+from meshlb.store.pins.sorted_keys import SortedKeys
 
 BATCH_PINS_MIN = 8_192
 BATCH_PINS_MAX: Final = 262_144
@@ -109,7 +108,7 @@ class PinBatch:
         self.metadata: Rows = {}
         self.entry_count = self.flushed_count = 0
         self.checkpointed_upto: bytes | None = None
-        self._sorted_keys = SortedList()
+        self._sorted_keys = SortedKeys()
         """The keys of `pins`, without those that were added since the last call of `between`."""
 
     @classmethod
@@ -158,9 +157,8 @@ class PinBatch:
         """Return up to `limit` pins with `after` < key <= `upto`, in order; None is no bound."""
         pins = self.pins
         # Dicts keep the order of insertion, so the keys that are not sorted yet are the last ones.
-        self._sorted_keys.update(islice(reversed(pins), len(pins) - len(self._sorted_keys)))
-        keys: Iterator[bytes] = self._sorted_keys.irange(after, upto, inclusive=(False, True))
-        return {key: pins[key] for key in islice(keys, limit)}
+        self._sorted_keys.add(islice(reversed(pins), len(pins) - len(self._sorted_keys)))
+        return {key: pins[key] for key in self._sorted_keys.between(after, upto, limit)}
 
     def drop_checkpointed(self, rows: PinRows) -> None:
         """Drop `rows`, which LMDB now has, except those that have changed again since."""
@@ -168,8 +166,8 @@ class PinBatch:
         for key, value in rows.items():
             if self.pins[key] is value:
                 del self.pins[key]
-                self._sorted_keys.remove(key)
         self.checkpointed_upto = next(reversed(rows))
+        self._sorted_keys.prune(next(iter(rows)), self.checkpointed_upto, kept=self.pins)
 
 
 class PinJournal:
