@@ -870,11 +870,9 @@ class LmdbPins:
         # Checksums and pins have to be committed together, so commit what the callbacks have put,
         # such as prolonged tombstones, before the removals.
         self.commit()
-        if result:
-            is_written = self.degraded is None and self._commit_expired(result)
-            # A round repeats what could not be written, and frees the names of removed records.
-            if not is_written or self._is_out_of_name_numbers:
-                self._sweep.repeat_round()
+        # A round repeats what could not be written, and frees the names of removed records.
+        if result and (not self._commit_expired(result) or self._is_out_of_name_numbers):
+            self._sweep.repeat_round()
         return len(result)
 
     def _continue_round(self, now: float, limit: int) -> SweepResult:
@@ -909,6 +907,8 @@ class LmdbPins:
     @fatal("the commits of the stores")
     def _commit_expired(self, expired: SweepResult) -> bool:
         """Commit a sweep's removals and expired flags; if that fails, undo it and return False."""
+        if self.degraded is not None:
+            return False
         rows: PinRows = dict.fromkeys(expired.removed)
         rows.update(expired.newly_flagged)
         removed_hashes = stored_hashes(expired.removed.items(), self._database.unpack)
