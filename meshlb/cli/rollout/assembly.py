@@ -63,6 +63,7 @@ def run_rollout(
     for step in journal.progress.done:
         narrator.record_step(step, "done", "before the interruption")
     if options["dry_run"]:
+        rollout.measure_traffic()
         for number, step in enumerate(steps, 1):
             narrator.record_step(step, "planned", f"step {number} of {len(steps)}")
         return "this was a dry run, and nothing was changed"

@@ -104,6 +104,13 @@ class CanaryRelease:
             raise RolloutStopError("stopped", f"pool {self._pool} is out of service; run {ready}")
         return [step for step in self._percent_by_step if step not in self._progress.done]
 
+    def measure_traffic(self) -> None:
+        """Measure the other pools before a change, and warn if they are too quiet for a canary."""
+        if steps := self.plan():
+            others = list(self._progress.weights)
+            self._watch.measure_before_rollout(others)
+            self._watch.warn_if_quiet(steps[0], others, share=self._percent_by_step[steps[0]] / 100)
+
     def run(self) -> str:
         """Raise the canary to its last step, and return a summary for the user.
 
@@ -117,8 +124,7 @@ class CanaryRelease:
             serving = self._backends_in_service() if steps else []
             for name in serving:
                 self._watch.until_healthy(self._pool, name)
-            if steps:
-                self._watch.measure_before_rollout(list(progress.weights))
+            self.measure_traffic()
             for step in steps:
                 self._narrator.record_step(step, "passed", self._raise_to(step, serving))
                 progress.done.append(step)

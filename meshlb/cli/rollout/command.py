@@ -98,7 +98,8 @@ def _parse_percents(
     help="The requests, connections or flows that a step must serve."
     " An open connection counts again for each second in which the backend sends something."
     " A backend with too few gets up to half of the next one's sessions. The last backend"
-    " and backups may end as `unjudged`.",
+    " and backups may end as `unjudged` once the release has passed elsewhere. With 0, a release"
+    " can pass by its health checks alone, as a quiet site needs.",
 )
 @click.option(
     "--max-errors",

@@ -108,13 +108,28 @@ class RollingDeployment:
             )
         return pending
 
+    def measure_traffic(self) -> None:
+        """Measure the pool before the first change, and warn if it is too quiet for a judgement."""
+        self._watch.measure_before_rollout([self._pool])
+        if self._progress.failure or not (pending := self._pending()):
+            return
+        serving_count = max(1, len(self._steering.backends().keys() - self._steering.standbys))
+        has_next = len(pending) > 1 and not self._keeps_sessions
+        if self._progress.done and not has_next:
+            return  # The release has passed elsewhere, so this step may end unjudged.
+        # Once the first backend is empty, the others share all sessions.
+        movable_share = TEST_TRAFFIC_SHARE_MAX / max(1, serving_count - 1) if has_next else 0.0
+        self._watch.warn_if_quiet(
+            pending[0], [self._pool], share=1 / serving_count, movable_share=movable_share
+        )
+
     def run(self) -> str:
         """Deploy to all backends, and return a summary for the user."""
         progress = self._progress
         self._scripts.wait_for_leftover_command()
         try:
             self._restore_undeployed()
-            self._watch.measure_before_rollout([self._pool])
+            self.measure_traffic()
             while not progress.failure and (pending := self._pending()):
                 self._deploy(pending[0], pending[1:])
             if progress.failure:

@@ -23,7 +23,9 @@ from collections.abc import Callable, Collection, Sequence
 from operator import sub
 from typing import Final
 
+from meshlb.cli import plain_text
 from meshlb.cli.rollout.cluster import POLL_S, RolloutCluster
+from meshlb.cli.rollout.quiet_sites import CHOICES, why_too_quiet
 from meshlb.cli.rollout.report import (
     BadReleaseError,
     Narrator,
@@ -156,6 +158,8 @@ class ReleaseWatch:
         """Each backend's cumulative counts when its step began."""
         self._before_rollout = Tally()
         """The counts of the pools before the rollout."""
+        self._traffic_per_s = 0.0
+        """The traffic of the pools just before the rollout."""
         self._was_failing = False
         """Whether the pools were in trouble even before the rollout."""
         self.begin_step(has_moved=False)
@@ -179,10 +183,12 @@ class ReleaseWatch:
             return  # `--min-requests 0` means not to wait for traffic.
         meter = TrafficMeter(self._cluster, pools)
         recent = Tally()
-        deadline = time.monotonic() + min(self.observe_s, MEASURE_BEFORE_S_MAX)
+        started_at = time.monotonic()
+        deadline = started_at + min(self.observe_s, MEASURE_BEFORE_S_MAX)
         while recent.clients < self.limits.requests_min and time.monotonic() < deadline:
             time.sleep(POLL_S)
             recent = summed((recent, *meter.read().values()))
+        self._traffic_per_s = recent.traffic / max(POLL_S, time.monotonic() - started_at)
 
         # `lifetime` is the nodes' cumulative counts. `for_past` widens the limits for comparing a
         # pool with its own past.
@@ -197,6 +203,30 @@ class ReleaseWatch:
         self._before_rollout = summed((long_term, recent))
         if self._was_failing and recent.clients >= self.limits.requests_min:
             self._baseline = [self._before_rollout]
+
+    def warn_if_quiet(
+        self, step: str, pools: Sequence[str], *, share: float, movable_share: float = 0.0
+    ) -> None:
+        """Warn if the first step is unlikely to be judged; call `measure_before_rollout` first.
+
+        The step gets `share` of the new clients, and up to `movable_share` of the sessions.
+        """
+        if not self.limits.requests_min:
+            return
+        wait_s = self.observe_s + self.timeout_s
+        if reason := why_too_quiet(
+            [self._cluster.pool(pool) for pool in pools],
+            measured_per_s=self._traffic_per_s,
+            wait_s=wait_s,
+            requests_min=self.limits.requests_min,
+            share=share,
+            movable_share=movable_share,
+        ):
+            self._narrator.warn(
+                f"{reason}, so {step} may not get the {self.limits.requests_min:,} requests that"
+                " are needed to judge the release, and the rollout would stop after"
+                f" {plain_text.format_duration(wait_s)}; {CHOICES}"
+            )
 
     def forget_before_rollout(self) -> None:
         """Stop comparing with the time before the rollout: a rollback has to go on regardless."""
@@ -248,12 +278,10 @@ class ReleaseWatch:
         started_at = time.monotonic()
         new_periods = [Tally(served=served_already)] if served_already else []
         old_periods = list[Tally]()
-        self._counts_at_release |= {backend: meter.counts_at_start[backend] for backend in new}
-        passed_counts = {
-            key: self._websockets_since_release(key, meter.counts_at_start[key]) for key in passed
-        }
+        passed_counts = self._counts_of_passed(meter, new=new, passed=passed)
         deadline = started_at + self.observe_s + self.timeout_s
         hangs_show_at = math.inf
+        prolonged_at = -math.inf
         # The counts to fall back on if the old release gets too few clients in this step.
         earlier = self._baseline or [summed(meter.counts_at_start[backend] for backend in old)]
         while True:
@@ -264,12 +292,8 @@ class ReleaseWatch:
             old_periods.append(summed(deltas[backend] for backend in old))
 
             # Allow for moved clients. The new release gets a full time-out after its grace period.
-            # The counts of the old release's grace period are dropped once there are `observe_s`
-            # of later counts to replace them.
-            self._new_grace.add(new_periods[-1], now)
-            self._old_grace.add(old_periods[-1], now)
+            old_periods = self._add_to_grace_periods(new_periods[-1], old_periods, now)
             deadline = max(deadline, self._new_grace.ends_at + self.timeout_s)
-            old_periods = self._old_grace.without_grace_period(old_periods, now - self.observe_s)
             self._baseline = self._baseline_of(earlier, old_periods)
 
             # "worse" may pass as the application warms up, so it fails only after `observe_s`.
@@ -297,6 +321,7 @@ class ReleaseWatch:
             needs_traffic = is_observed and is_scarce and not is_ok
             if on_poll(needs_traffic) or is_old_unclear:
                 deadline = max(deadline, now + self.timeout_s)
+                prolonged_at = now
             elif is_observed and is_ok and not meter.missing:
                 if now >= hangs_show_at or not self._has_open_requests(new):
                     return Comparison(result, detail)
@@ -304,7 +329,30 @@ class ReleaseWatch:
                 raise _timeout_error(
                     detail, meter.missing, is_scarce=is_scarce, shows_no_fault=shows_no_fault
                 )
+            elif needs_traffic and not meter.missing and now >= prolonged_at + self.observe_s:
+                # No more users will be moved here, and the last ones have had their time.
+                self._narrator.warn(f"{step} has too little traffic to be judged; {CHOICES}")
             self._narrator.waiting(f"{step}: so far, {meter.missing or detail}")
+
+    def _counts_of_passed(
+        self, meter: TrafficMeter, *, new: Collection[BackendKey], passed: Collection[BackendKey]
+    ) -> dict[BackendKey, Tally]:
+        """Note where the counts of `new` begin, and return those of the `passed` backends."""
+        self._counts_at_release |= {backend: meter.counts_at_start[backend] for backend in new}
+        return {
+            key: self._websockets_since_release(key, meter.counts_at_start[key]) for key in passed
+        }
+
+    def _add_to_grace_periods(
+        self, new_period: Tally, old_periods: list[Tally], now: float
+    ) -> list[Tally]:
+        """Add the latest counts to both grace periods; return the old release's counts to keep.
+
+        Those of its grace period are dropped once `observe_s` of later counts can replace them.
+        """
+        self._new_grace.add(new_period, now)
+        self._old_grace.add(old_periods[-1], now)
+        return self._old_grace.without_grace_period(old_periods, now - self.observe_s)
 
     def _baseline_of(self, earlier: Sequence[Tally], old_periods: Sequence[Tally]) -> list[Tally]:
         """Return the counts with which to compare the new release.
@@ -462,7 +510,7 @@ def _timeout_error(
     if missing:
         return RolloutStopError("unknown", missing)
     if is_scarce:
-        advice = "raise --timeout, or lower --min-requests"
+        advice = "raise --timeout, lower --min-requests, or set it to 0 to rely on health checks"
         error_class = ScarceTrafficError if shows_no_fault else BadReleaseError
         return error_class("inconclusive", f"too little traffic: {detail}; {advice}")
     return BadReleaseError("failed", detail)

@@ -166,6 +166,7 @@ async def good(shop: Shop) -> None:
     words = [*shop.rolling("new", " # hunter2"), *ANY_SPEED, "--report", str(page)]
     code, report = await shop.roll_out(*words, "--max-errors=100")  # A stall looks like a hang.
     assert (code, shop.releases(), shop.failures) == (0, ["new"] * 3, 0)
+    assert "may not get" not in str(report["warnings"])
     assert [step["result"] for step in report["steps"]] == ["passed", "passed", "unjudged"]
     assert await shop.serves_all()
     assert {path[0] for path in shop.paths.values() if len(path) > 2} == {"s1"}
@@ -223,13 +224,17 @@ async def quiet(shop: Shop) -> None:
     await shop.command("maintenance", "quiet/s1")
     code, report = await shop.command("rollout", *shop.rolling("new"), "--timeout", "5s")
     assert (code, report["outcome"], shop.releases()) == (3, "inconclusive", ["", "new", ""])
+    assert "s2 has too little traffic to be judged; either send" in str(report["warnings"])
     code, report = await shop.command("rollout", *shop.rolling("new"), "s3")
     assert (code, "is the last backend" in report["reason"]) == (1, True)
     assert await shop.serves_all()
 
 
 async def idle(shop: Shop) -> None:
-    await shop.log_in(12)
+    await shop.log_in(3)
+    _, report = await shop.roll_out(*shop.rolling("new"), "--dry-run")
+    assert "so s1 may not get the 10 requests" in str(report["warnings"])
+    await shop.log_in(9)
     words = [*shop.rolling("new"), "--timeout=5s", "--min-requests=9999", *ANY_SPEED]
     words += ["--rollback", shop.install("old"), "--max-errors=100"]
     code, report = await shop.command("rollout", *words)

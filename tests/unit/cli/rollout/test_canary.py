@@ -47,7 +47,9 @@ def test_a_resumed_rollback_treats_sessions_as_the_first_attempt_did(monkeypatch
 
     monkeypatch.setattr("meshlb.cli.rollout.canary.TrafficMeter", ignore)
     cluster = FakeCluster()
-    watch = SimpleNamespace(until_healthy=ignore, measure_before_rollout=ignore, judge=judge)
+    watch = SimpleNamespace(
+        until_healthy=ignore, measure_before_rollout=ignore, warn_if_quiet=ignore, judge=judge
+    )
     narrator = SimpleNamespace(record_step=ignore, record_event=ignore)
     journal = SimpleNamespace(progress=RolloutProgress(), save=ignore)
     with pytest.raises(NodeRefusedError):
@@ -86,7 +88,9 @@ def test_a_rollback_spares_another_pool_of_weight_zero_that_is_in_use(monkeypatc
 
     monkeypatch.setattr("meshlb.cli.rollout.canary.TrafficMeter", ignore)
     cluster = ClusterWithThirdPool(fields)
-    watch = SimpleNamespace(until_healthy=ignore, measure_before_rollout=ignore, judge=judge)
+    watch = SimpleNamespace(
+        until_healthy=ignore, measure_before_rollout=ignore, warn_if_quiet=ignore, judge=judge
+    )
     narrator = SimpleNamespace(record_step=ignore, record_event=ignore)
     journal = SimpleNamespace(progress=RolloutProgress(), save=ignore)
     with pytest.raises(BadReleaseError):
@@ -112,7 +116,9 @@ def test_a_resumed_canary_respects_weights_that_were_set_since(monkeypatch, foun
     monkeypatch.setattr("meshlb.cli.rollout.canary.TrafficMeter", ignore)
     cluster = ClusterWithThirdPool({})
     cluster.weights = found
-    watch = SimpleNamespace(until_healthy=ignore, measure_before_rollout=ignore, judge=judge)
+    watch = SimpleNamespace(
+        until_healthy=ignore, measure_before_rollout=ignore, warn_if_quiet=ignore, judge=judge
+    )
     narrator = SimpleNamespace(record_step=ignore, record_event=ignore)
     progress = RolloutProgress(weights={"old": 10, "third": 0})
     journal = SimpleNamespace(progress=progress, save=ignore)

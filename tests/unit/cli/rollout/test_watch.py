@@ -59,7 +59,7 @@ def test_neither_haste_nor_an_excuse_hides_failures(monkeypatch, new, old, expec
         remainder=lambda *_: decode(RemainderView, {"in_flight": 1}),
         backends=lambda _: ["s1"],
     )
-    narrator, limits = SimpleNamespace(waiting=print), Thresholds(50, 0.01, 2, 0.05)
+    narrator, limits = SimpleNamespace(waiting=print, warn=print), Thresholds(50, 0.01, 2, 0.05)
     watch = ReleaseWatch(cluster, narrator, limits, observe_s=1, timeout_s=20)
     places, meter = {"new": [("app", "s1")], "old": [("app", "s2")]}, TrafficMeter(cluster, ["app"])
     try:
@@ -123,7 +123,7 @@ def outcome_of(monkeypatch, ever: Tally, before: Tally, new: Tally, old: Tally) 
         return {"a": dict(totals)}, ""
 
     cluster = SimpleNamespace(results=results, backends=lambda _: {})
-    narrator, limits = SimpleNamespace(waiting=print), Thresholds(50, 0.01, 2, 0.05)
+    narrator, limits = SimpleNamespace(waiting=print, warn=print), Thresholds(50, 0.01, 2, 0.05)
     watch = ReleaseWatch(cluster, narrator, limits, observe_s=5, timeout_s=20)
     watch.measure_before_rollout(["app"])
     rates.update(s1=new, s2=old)
@@ -174,7 +174,7 @@ def outcome_after_move(monkeypatch, moved_to, first, later, new=WELL) -> str:
         return {"a": dict(totals)}, ""
 
     cluster = SimpleNamespace(results=results, backends=lambda _: {})
-    narrator, limits = SimpleNamespace(waiting=print), Thresholds(50, 0.01, 2, 0.05)
+    narrator, limits = SimpleNamespace(waiting=print, warn=print), Thresholds(50, 0.01, 2, 0.05)
     watch = ReleaseWatch(cluster, narrator, limits, observe_s=1, timeout_s=5)
     watch.measure_before_rollout(["app"])
     watch.begin_step(has_moved=moved_to == "s2")
@@ -207,7 +207,7 @@ def test_one_burst_of_moved_websockets_may_be_a_little_slow(
     skip_sleeps(monkeypatch)
     counts = {"s2": Tally(60, timed=60, time_us=60 * 80_000, websockets=60)}
     cluster = SimpleNamespace(results=lambda _: ({"a": dict(counts)}, ""), backends=lambda _: {})
-    narrator, limits = SimpleNamespace(waiting=print), Thresholds(50, 0.01, 2, 0.05)
+    narrator, limits = SimpleNamespace(waiting=print, warn=print), Thresholds(50, 0.01, 2, 0.05)
     watch = ReleaseWatch(cluster, narrator, limits, observe_s=1, timeout_s=5)
     watch.measure_before_rollout(["app"])
     places, meter = {"new": [("app", "s1")], "old": [("app", "s2")]}, TrafficMeter(cluster, ["app"])
