@@ -54,7 +54,8 @@ CHANGE_EVENT_PREFIXES: Final = (
     "configuration reloaded",
     "replaced certificate files applied",
     "upgrade: the new program is there",
-    "applied ",
+    "applied a backend ",
+    "applied the weights of a split",
     "discovery changed",
 )
 """Prefixes of the log events that may be the cause of a later outage."""
@@ -282,7 +283,8 @@ def _files_in(value: object) -> Iterator[Path]:
 def recent_changes() -> list[RecentChange]:
     """Return the recent reloads, upgrades and overrides, oldest first."""
     changes = (event for event in recent.all() if event.event.startswith(CHANGE_EVENT_PREFIXES))
+    fields = ("changes", "pool", "split", "backend", "files")
     return [
-        RecentChange(event.at, event.text, *map(event.fields.get, ("changes", "pool", "split")))
+        RecentChange(event.at, event.text, *map(event.fields.get, fields))
         for event in map(WordedEvent.view, worded_events(changes, EventFilter()))
     ]

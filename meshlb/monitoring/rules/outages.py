@@ -132,6 +132,11 @@ def _explains(finding: Finding, outage: Outage, evidence: Evidence) -> bool:
     return finding.kind != "certificates" or finding.about.get("file", "") in files
 
 
+def _only_failing_backends(outage: Outage) -> set[str]:
+    """Return the backends that fail while the rest of their pool serves, if there are any."""
+    return {scope.backend for scope in outage.scopes if scope.backend}
+
+
 def _concerns_outage(difference: str, outage: Outage) -> bool:
     """Return whether a change of the configuration concerns a listener or pool that fails.
 
@@ -139,6 +144,10 @@ def _concerns_outage(difference: str, outage: Outage) -> bool:
     file, such as `pool.app.`.
     """
     table = difference.partition(".")[0]
+    if backend := re.match(r'pool\.[^:]*?\.backend\.(?:"([^"]*)"|([^.:]*))', difference):
+        suspects = _only_failing_backends(outage)
+        if suspects and (backend[1] or backend[2]) not in suspects:
+            return False
     if table in ("listener", "pool"):
         names = (
             label_set.pool if table == "pool" else label_set.listener
@@ -154,6 +163,7 @@ def _describe_preceding_change(evidence: Evidence, outage: Outage) -> Iterator[s
     earliest = iso_time(outage.since - RECENT_CHANGE_S)
     latest = iso_time(outage.since)
     pools = {label_set.pool for label_set in outage.label_sets}
+    suspects = _only_failing_backends(outage)
     for change in reversed(evidence.changes):
         text = change.text
         if isinstance(change.differences, list | tuple):
@@ -165,12 +175,16 @@ def _describe_preceding_change(evidence: Evidence, outage: Outage) -> Iterator[s
             is_related = bool(related_differences)
             text = f"A reload changed {', '.join(related_differences)}"
         elif change.pool is not None:
-            is_related = change.pool in pools
+            is_of_sound_backend = suspects and change.backend and change.backend not in suspects
+            is_related = change.pool in pools and not is_of_sound_backend
         elif change.split is not None:
             splits = (split for split in evidence.status.splits if split.name == change.split)
             is_related = any(pool.name in pools for split in splits for pool in split.pools)
-        else:  # A change such as an upgrade can affect any pool.
-            is_related = True
+        elif change.certificates is not None:
+            reasons = map(Reason.find, outage.reasons)
+            is_related = not EXPLAINED_REASONS["certificates"].isdisjoint(reasons)
+        else:  # An upgrade can affect any pool, but does not single out some of its backends.
+            is_related = not suspects
         if is_related and earliest <= change.at <= latest:
             yield f"Shortly before: {text}"
             return

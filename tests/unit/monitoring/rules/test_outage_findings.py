@@ -86,6 +86,28 @@ def test_only_related_findings_and_changes_are_causes() -> None:
     assert causes(*reloads)[1:] == (f"Shortly before: A reload changed {ours}",)
 
 
+@pytest.mark.parametrize(
+    ("fields", "is_blamed"),
+    [
+        ({"pool": "app", "backend": "s1"}, True),
+        ({"pool": "app", "backend": "s2"}, False),
+        ({"pool": "app"}, True),
+        ({"differences": ["pool.app.backend.s1.address: a:1 → a:2"]}, True),
+        ({"differences": ['pool.app.backend."s1.example": added']}, False),
+        ({"differences": ["pool.app.backend.s10.weight: 1 → 5"]}, False),
+        ({"differences": ["pool.app.response_timeout: 1m → 1s"]}, True),
+        ({"certificates": ["site.pem"]}, False),
+        pytest.param({}, False, id="an upgrade"),
+    ],
+    ids=str,
+)
+def test_one_failing_backend_is_not_blamed_on_a_change_elsewhere(fields, is_blamed) -> None:
+    outage = OUTAGE._replace(scopes=(POOL._replace(backend="s1"),), reasons=("status_500",))
+    change = RecentChange(iso_time(890), "a change", **fields)
+    (found,) = outage_findings(evidence_from({}, (), outages=[outage], changes=[change]), ())
+    assert bool(found.causes) == is_blamed
+
+
 def test_only_faults_of_the_service_are_failures() -> None:
     outcomes = ("served", "status_500", "status_404", "client_left", "of_a_later_release")
     assert list(filter(is_failure, outcomes)) == ["status_500"]
