@@ -6,7 +6,7 @@ displace the other. Only the node that makes a move counts it, so the sums of al
 """
 
 from collections import OrderedDict
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, Final, NamedTuple
 
 SUMS_MAX: Final = 5_000
@@ -78,6 +78,14 @@ class RecentMoves:
     def all(self) -> list[MoveSum]:
         """Return the sums, in the order in which they were added."""
         return list(self._sums.values())
+
+    def between(self, start: float, end: float) -> Iterator[MoveSum]:
+        """Yield the sums that begin in this period, the latest first."""
+        for moves in reversed(self._sums.values()):
+            if moves.first_at < start:
+                return
+            if moves.first_at <= end:  # Otherwise the clock has been set back since.
+                yield moves
 
     def pack(self) -> list[Any]:
         """Return the list for a file or the next process: `incomplete_until`, and then the sums."""

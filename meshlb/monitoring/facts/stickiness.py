@@ -10,6 +10,7 @@ Spec: protocol/spec/broadcast.md, "Topics".
 """
 
 import math
+import time
 from collections import Counter, deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Final, NamedTuple
@@ -20,6 +21,7 @@ from meshlb.core.affinity.diagnosis.rule_check import NO_EVIDENCE_S, RuleCheck, 
 from meshlb.core.affinity.diagnosis.samples import RuleFlaw, SessionSample
 from meshlb.core.affinity.keys.rule_order import first_bytes_readers
 from meshlb.core.affinity.learning.json_ids import IdOutcome
+from meshlb.logs.recent_moves import SPLIT, RecentMoves, recent_moves
 from meshlb.model import BackendName, NodeName, PoolName
 from meshlb.monitoring.facts.response_statistics import WINDOW_S
 from meshlb.upstream.pool import Pool
@@ -42,7 +44,8 @@ protocol, and this many times as many as speak the rule's.
 """
 
 _COUNT_MAX: Final = 2**53
-_KNOWN_COUNTERS: Final = frozenset((*SESSION_KINDS, *MoveReason))
+_MOVE_REASONS: Final = (*(reason.value for reason in MoveReason), SPLIT)
+_KNOWN_COUNTERS: Final = frozenset((*SESSION_KINDS, *_MOVE_REASONS))
 """The counters that this release knows; others in a member's report are ignored."""
 
 
@@ -65,8 +68,14 @@ SESSIONS: Final = Topic("sessions", SessionsReport, in_lockdown=True)
 class SessionStatistics:
     """Shares and sums the recent counts of known, new and moved sessions of all nodes."""
 
-    def __init__(self, mesh: Mesh, totals: Callable[[], Counter[str]]) -> None:
-        """Prepare to read `totals`, which returns this node's counts, keyed by "pool/counter"."""
+    def __init__(
+        self, mesh: Mesh, totals: Callable[[], Counter[str]], moves: RecentMoves = recent_moves
+    ) -> None:
+        """Prepare to read `totals`, which returns this node's counts, keyed by "pool/counter".
+
+        Moved sessions are counted from `moves` instead, which outlasts a restart.
+        """
+        self._moves = moves
         self._mesh = mesh
         self._totals = totals
         self._snapshots = deque([(-math.inf, Counter[str]())], maxlen=2)
@@ -74,9 +83,14 @@ class SessionStatistics:
         self._last_sent: Counter[str] | None = Counter()
         """The counts that were last broadcast; None forces another broadcast."""
         self._reports = BackendReports[int](
-            mesh, SESSIONS, self._on_report, Until.GONE, on_reconnected=self._on_member_connected
+            mesh,
+            SESSIONS,
+            self._on_report,
+            Until.GONE,
+            grace_s=WINDOW_S,
+            on_reconnected=self._on_member_connected,
         )
-        """The latest counts of each other member, kept until that member is dead or has left."""
+        """The latest counts of each other member; they stay valid for a while after it has gone."""
 
     def step(self, now: float) -> None:
         """Take a snapshot if one is due, and broadcast this node's counts if they have changed."""
@@ -100,8 +114,8 @@ class SessionStatistics:
             pool: SessionsView(
                 **{name: counts[f"{pool}/{name}"] for name in SESSION_KINDS},
                 moved={
-                    reason.value: moves
-                    for reason in MoveReason
+                    reason: moves
+                    for reason in _MOVE_REASONS
                     if (moves := counts[f"{pool}/{reason}"])
                 },
             )
@@ -136,7 +150,14 @@ class SessionStatistics:
         return found
 
     def _local_counts(self) -> Counter[str]:
-        return self._totals() - self._snapshots[0][1]
+        counts = self._totals() - self._snapshots[0][1]
+        for key in [key for key in counts if key.partition("/")[2] in _MOVE_REASONS]:
+            del counts[key]
+        now = time.time()
+        for moves in self._moves.between(now - 2 * WINDOW_S, now + 1):
+            if moves.reason in _MOVE_REASONS:
+                counts[f"{moves.pool}/{moves.reason}"] += moves.sessions
+        return counts
 
     def _on_member_connected(self, member: NodeName) -> None:
         """Broadcast again at the next step, because `member` may have missed the last report."""

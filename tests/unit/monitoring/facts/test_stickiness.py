@@ -1,12 +1,15 @@
 """The figures of sticky pools at all nodes, and the faults of their rules."""
 
+import time
 from collections import Counter
 from types import SimpleNamespace
 
 import msgpack
 import pytest
+import trio
 
 from meshlb.core.affinity.keys.session_key import KeyRule
+from meshlb.logs.recent_moves import RecentMoves
 from meshlb.model import StickyBy
 from meshlb.monitoring.facts.response_statistics import WINDOW_S
 from meshlb.monitoring.facts.stickiness import SESSIONS, RuleChecks, SessionStatistics
@@ -18,11 +21,14 @@ def pool_by(cookie: str):
     return SimpleNamespace(name="app", rules=[KeyRule(StickyBy.APP_COOKIE, cookie, 60)])
 
 
-def test_figures_are_the_recent_ones_of_all_live_nodes() -> None:
+async def test_figures_are_the_recent_ones_of_all_nodes(autojump_clock) -> None:
     mesh, totals = FakeMesh("here", "there"), Counter({"app/known": 100})
-    figures = SessionStatistics(mesh, lambda: totals)
+    moves = RecentMoves()
+    moves.add("app", "s1", "down", time.time() - 3 * WINDOW_S)
+    figures = SessionStatistics(mesh, lambda: totals, moves)
     figures.step(0)
     totals.update({"app/known": 5, "app/down": 1})
+    moves.add("app", "s1", "down", time.time())
     figures.step(WINDOW_S)
     figures.step(WINDOW_S + 1)
     _, (_, payload, _) = mesh.told
@@ -32,6 +38,8 @@ def test_figures_are_the_recent_ones_of_all_live_nodes() -> None:
     expected = SessionsView(known=10, new=2, keyless=0, moved={"down": 2})
     assert figures.views([pool_by("a")]) == {"app": expected}
     mesh.lose("there")
+    assert figures.views([pool_by("a")]) == {"app": expected}
+    await trio.sleep(WINDOW_S)
     assert figures.views([pool_by("a")])["app"].known == 5
 
 
