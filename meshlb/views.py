@@ -494,6 +494,17 @@ class FindingGroupView(FindingView):
     findings: tuple[FindingView, ...]
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class IdleMuteView:
+    """A mute that covers no finding now, but would hide one that returns."""
+
+    target: str
+    """A kind of finding, or the id of one finding."""
+    until: str
+    text: str
+    """The text that the finding last had; empty for a kind, or if the node has forgotten it."""
+
+
 MOVES_SUBJECT = "session"
 """The `subject` of the events that sum up moves of sessions."""
 
@@ -607,6 +618,7 @@ class StatusView(KeepsJson):
     findings: tuple[FindingView, ...] = ()
     """What is wrong in the cluster and not muted, the most severe first; empty if all is well."""
     muted: tuple[FindingView, ...] = ()
+    idle_mutes: tuple[IdleMuteView, ...] = ()
     unreported: tuple[str, ...] = ()
     """Live members whose findings this node lacks."""
     internal_errors: tuple[InternalErrorView, ...] = ()
@@ -918,7 +930,7 @@ class SessionsView:
     new: int
     keyless: int
     moved: dict[str, int]
-    """The sessions that have moved, by reason."""
+    """The sessions that have moved in the last ten minutes, by reason."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

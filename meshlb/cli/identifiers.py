@@ -162,7 +162,8 @@ def resolve_pool_for_key(client: AdminClient, pool_option: str | None, key: str)
             f"name the pool with --pool; the key has a pin in several: {', '.join(pools_with_pin)}"
         )
     if not pools_with_pin:
-        raise NodeRefusedError("the key has no pin in any pool on this node", code="no_pin")
+        message = "the key has no pin in any pool on this node; --pool shows what a pool expects"
+        raise NodeRefusedError(message, code="no_pin")
     return pools_with_pin[0]
 
 

@@ -27,9 +27,11 @@ from meshlb.monitoring.facts.stickiness import RuleChecks, SessionStatistics
 from meshlb.monitoring.facts.traffic import Traffic
 from meshlb.monitoring.findings.cluster_findings import EVALUATE_EVERY_S, ClusterFindings
 from meshlb.monitoring.findings.finding import Finding
+from meshlb.monitoring.findings.finding_events import last_texts_from_events
 from meshlb.monitoring.findings.grouping import BackendHost, grouped_views
 from meshlb.monitoring.findings.health import Health
 from meshlb.monitoring.findings.merging import limited_per_kind
+from meshlb.monitoring.findings.mutes import idle_mutes, mutes_in_force
 from meshlb.monitoring.messages.webhook import Webhook
 from meshlb.monitoring.pool_views import PoolViews
 from meshlb.monitoring.state import MonitoringState
@@ -45,6 +47,7 @@ from meshlb.upstream.health.panic import PANIC_PREFIX
 from meshlb.views import (
     EventsView,
     FindingView,
+    IdleMuteView,
     InternalErrorView,
     MemberView,
     StatusView,
@@ -198,9 +201,22 @@ class Monitor:
             node_status,
             findings=views_of([finding for finding in findings if not finding.is_muted]),
             muted=views_of([finding for finding in findings if finding.is_muted]),
+            idle_mutes=self._idle_mutes(findings),
             # These are the live members, except witnesses, whose findings have not arrived.
             unreported=self.cluster_findings.unreported(),
             internal_errors=tuple(map(_bug_view, bugs.all())),
+        )
+
+    def _idle_mutes(self, findings: Sequence[Finding]) -> tuple[IdleMuteView, ...]:
+        mutes = mutes_in_force(self.status_sources.mesh.overrides, time.time())
+        if not mutes:
+            return ()
+        texts = last_texts_from_events()
+        return tuple(
+            IdleMuteView(
+                target=mute.target, until=iso_time(mute.until_s), text=texts.get(mute.target, "")
+            )
+            for mute in idle_mutes(findings, mutes.values())
         )
 
     def findings(self) -> list[FindingView]:

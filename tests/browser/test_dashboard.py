@@ -27,6 +27,7 @@ from meshlb.views import (
     StatusView,
 )
 from tests.browser.chromium import Browser, Page
+from tests.browser.dashboard import VISIBLE, confirm, give_token, shown
 from tests.fakes.admin import served
 from tests.fakes.certificates import Authority
 from tests.fakes.node import FakeNode, make_backend
@@ -76,17 +77,6 @@ def node(tmp_path: Path, port: int) -> Iterator[Child]:
         child.terminate()
 
 
-def shown(name: str) -> str:
-    return f"document.getElementById('{name}').textContent"
-
-
-def give_token(page: Page, token: str) -> None:
-    page.wait_for("document.getElementById('ask-token')?.hidden === false")
-    page.evaluate("document.getElementById('token').value = ''")
-    page.evaluate("document.getElementById('token').focus()")
-    page.type_line(token)
-
-
 def test_the_dashboard_asks_for_the_token_says_what_is_wrong_and_drains_a_backend(
     node: Child, port: int, tmp_path: Path
 ) -> None:
@@ -120,14 +110,12 @@ def test_the_dashboard_asks_for_the_token_says_what_is_wrong_and_drains_a_backen
         page.wait_for("!document.getElementById('order').open")
         assert "set by an operator at" not in page.evaluate(shown("pools"))
 
-        page.click(button)
-        page.click("order-yes")
+        confirm(page, f"document.getElementById('{button}')")
         page.wait_for(f"{shown('pools')}.includes('set by an operator at lb-1')")
         page.wait_for(f"{shown(button)} === 'Serve again'")
         page.wait_for(f"{shown('events')}.includes('An operator at lb-1 drained backend s1')")
 
-        page.click(button)
-        page.click("order-yes")
+        confirm(page, f"document.getElementById('{button}')")
         page.wait_for(f"{shown(button)} === 'Drain'")
         assert "get no backend" in page.evaluate(shown("order-fault"))
 
@@ -154,13 +142,8 @@ def mute_and_begin_maintenance(page: Page) -> None:
         page.click("order-yes")
         page.wait_for(f"{mute}?.textContent === '{next_text}'")
 
-    page.evaluate("document.getElementById('maintenance/app/s1').click()")
-    page.click("order-yes")
+    confirm(page, "document.getElementById('maintenance/app/s1')")
     page.wait_for(f"{shown('events')}.includes('put backend s1 of pool app into maintenance')")
-
-
-VISIBLE = "(document.body?.innerText ?? '')"
-"""What somebody can read on the page."""
 
 
 def test_without_its_token_the_dashboard_says_where_it_is_and_shows_nothing_else(
@@ -182,6 +165,15 @@ def test_without_its_token_the_dashboard_says_where_it_is_and_shows_nothing_else
         give_token(page, "only-look")
         page.wait_for(f"{VISIBLE}.includes('Members')")
         assert page.evaluate("document.querySelectorAll('button.order').length") == 0
+        assert "Read-only token Log out" in page.evaluate(VISIBLE)
+        assert "Actions" not in page.evaluate(shown("pools"))
+        page.screenshot(tmp_path / "reader.png")
+
+        page.click("log-out")
+        page.wait_for(f"{VISIBLE}.includes('This node requires its admin token')")
+        assert page.evaluate("[sessionStorage.length, byId('token').value]") == [0, ""]
+        assert "s1" not in page.evaluate("document.body.textContent.split('use strict')[0]")
+        assert "Log out" not in page.evaluate(VISIBLE)
 
 
 def test_the_dashboard_asks_again_for_a_token_that_a_browser_cannot_send(
@@ -437,5 +429,5 @@ def test_the_events_have_the_moves_of_all_nodes_as_text(tmp_path: Path) -> None:
         page.wait_for("document.querySelector('#events li') !== null")
         events = page.evaluate(shown("events"))
         assert "412 sessions left s1, which was down (pool <b>app)" in events
-        assert "Sessions that lb-3 moved are not counted" in events
+        assert "Sessions that lb-3 moved may be missing" in events
         assert "206" not in events

@@ -7,35 +7,18 @@ With `MESHLB_SCREENSHOT=docs/images/dashboard.png`, the first test takes the man
 import json
 import os
 import urllib.request
-from collections.abc import Iterator
-from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-from tests.browser.chromium import Browser, Page
+from tests.browser.chromium import Page
+from tests.browser.dashboard import HEIGHT, WIDTH, confirm, entry, on_a_laptop
 from tests.browser.nine_pools import POOLS, nine_pools
 from tests.peers.harness.child import wait_until
 from tests.peers.harness.commands import outputs
 from tests.peers.harness.mesh import Node
 
-WIDTH, HEIGHT = 1366, 768
 BACKENDS_DOWN = "9 backends at 127.0.0.12 are down"
 REDUNDANCY_LOST = "9 pools have lost their redundancy"
-
-
-@contextmanager
-def on_a_laptop(node: Node, folder: Path) -> Iterator[Page]:
-    with Browser(folder) as browser, browser.open(f"http://127.0.0.1:{node.admin_port}/") as page:
-        size = {"width": WIDTH, "height": HEIGHT, "deviceScaleFactor": 1, "mobile": False}
-        page.command("Emulation.setDeviceMetricsOverride", **size)
-        page.wait_for("document.querySelector('#pools .up') !== null")
-        yield page
-
-
-def entry(text: str) -> str:
-    """Return an expression for the entry of the list of findings that begins with `text`."""
-    entries = "[...document.querySelectorAll('#trouble > li')]"
-    return f"{entries}.find((each) => each.innerText.startsWith({json.dumps(text)}))"
 
 
 def is_on_screen(page: Page, element: str) -> bool:
@@ -49,15 +32,6 @@ def findings(node: Node, kind: str) -> list[dict[str, Any]]:
 
 def muted_ids(node: Node) -> set[str]:
     return {mute["target"] for mute in node.ask("/v1/mutes")[1]["mutes"]}
-
-
-def confirm(page: Page, button: str) -> str:
-    """Click a button, confirm its question, and return that question."""
-    page.click(page.wait_for(f"{button}?.id"))
-    page.wait_for("document.getElementById('order').open")
-    question = str(page.evaluate("document.getElementById('order-text').textContent"))
-    page.click("order-yes")
-    return question
 
 
 def visit(nodes: list[Node]) -> None:

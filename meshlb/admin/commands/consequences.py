@@ -9,13 +9,14 @@ configuration. A split divides a route's new sessions between pools by weight. `
 node's listeners, pools and splits as they are now.
 """
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import Any
 
 from meshlb.cluster.backends.overrides import Overrides
 from meshlb.config.values.pool_weights import PoolWeights
 from meshlb.core.affinity.split import Split, SplitOverride
 from meshlb.model import BackendId, BackendState, PoolName
+from meshlb.monitoring.rules.unserved import effect_on_clients, protocols_by_pool
 from meshlb.proxy.data_plane.start_reload_drain import DataPlane
 from meshlb.upstream.backend import Backend
 from meshlb.upstream.pool import Pool
@@ -30,10 +31,7 @@ def warn_of_unusable_pools(plane: DataPlane, scope: str) -> Iterator[str]:
     `scope` is the name of a pool or of a split, or `ALL_POOLS`.
     """
     # A pool that is only used through splits is checked with those, further down.
-    directly_used = set[PoolName]().union(
-        *(listener.unsplit_pools for listener in plane.settings.listeners),
-        *(site.unsplit_pools for site in plane.settings.sites.hosts.values()),
-    )
+    directly_used = _directly_used_pools(plane)
     for name, pool in plane.pools.items():
         if (
             scope in (ALL_POOLS, name)
@@ -44,6 +42,52 @@ def warn_of_unusable_pools(plane: DataPlane, scope: str) -> Iterator[str]:
     for split in plane.route_splits.values():
         if scope in (ALL_POOLS, split.name, *split.weights):
             yield from _warn_of_split(split, is_changed=scope == split.name)
+
+
+def _directly_used_pools(plane: DataPlane) -> set[PoolName]:
+    """Return the pools that get clients other than through a split."""
+    return set[PoolName]().union(
+        *(listener.unsplit_pools for listener in plane.settings.listeners),
+        *(site.unsplit_pools for site in plane.settings.sites.hosts.values()),
+    )
+
+
+def warn_before_taking_out(
+    plane: DataPlane, pool: Pool, names: Collection[str], state: BackendState
+) -> Iterator[str]:
+    """Yield a warning for each pool that would refuse clients if these backends got `state`.
+
+    `state` is draining or maintenance. It would also apply in the partners of `pool`.
+    """
+    is_drain = state is BackendState.DRAINING
+    sharing_pools = (pool, *pool.partners)
+    # A backend that keeps no sessions is a "sorry" page, and no substitute.
+    emptied = [
+        candidate
+        for candidate in sharing_pools
+        if not any(
+            backend.accepts_new and backend.is_sticky and name not in names
+            for name, backend in candidate.backends.items()
+        )
+    ]
+    for candidate in emptied:
+        serving = [
+            name
+            for name, backend in candidate.backends.items()
+            if name in names and (backend.accepts_new if is_drain else backend.accepts_pinned)
+        ]
+        lacks_fallback = candidate.name in _directly_used_pools(plane) or any(
+            (split.weights.get(candidate.name) or candidate in split.available_pools())
+            and (split.has_fixed_shares or not split.available_pools(emptied))
+            for split in plane.route_splits.values()
+        )
+        if serving and lacks_fallback:
+            protocols = protocols_by_pool(plane.settings.listeners).get(candidate.name, ())
+            clients = "new clients" if is_drain else "clients"
+            yield (
+                f"pool {candidate.name} has no other backend that takes sessions; without"
+                f" {', '.join(serving)}, its {clients} {effect_on_clients(protocols)}"
+            )
 
 
 def _warn_of_split(split: Split[Pool], *, is_changed: bool) -> Iterator[str]:

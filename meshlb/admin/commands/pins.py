@@ -1,7 +1,7 @@
 """Lists, explains and deletes pins, the stick table's entries, for an operator.
 
-The operator gives a session key as the client sends it, as a browser shows its cookie, or by its
-hash. There are two special cases:
+The operator gives a session key as the client sends it, as a browser shows its cookie or URL, or
+by its hash. There are two special cases:
 
 - The clients of forward proxies are pinned to IP addresses, in the pseudo-pool `FORWARD_POOL`.
 - A session with meshlb's own cookie may have no pin yet, because the cookie names its backend.
@@ -18,7 +18,7 @@ from typing import Any
 import trio
 
 from meshlb.admin.commands.forward_lookup import forward_keys
-from meshlb.admin.commands.pasted_cookies import cookie_values
+from meshlb.admin.commands.pasted_keys import possible_keys
 from meshlb.admin.refusals import pool_named
 from meshlb.cluster.mesh import Mesh
 from meshlb.core.affinity.cookies.cookie import LbCookie
@@ -100,7 +100,7 @@ class PinCommands:
             return None
 
         session_pool = pool_named(self._serving, pool)
-        key = self._without_cookie_name(session_pool, key)
+        key = self._key_in(session_pool, key)
         if (key_and_pin := self._find(session_pool, key)) is not None:
             session_key, pin = key_and_pin
             backend_name = pin.backend
@@ -180,7 +180,7 @@ class PinCommands:
             return key_and_pin is not None and self._mesh.table.unpin(key_and_pin[0])
 
         session_pool = pool_named(self._serving, pool)
-        key = self._without_cookie_name(session_pool, key)
+        key = self._key_in(session_pool, key)
         if (unrecorded := self._find_cookie_without_pin(session_pool, key)) is not None:
             # Only a tombstone keeps the cookie from being followed. So create the cookie's pin,
             # which the loop below removes.
@@ -220,11 +220,11 @@ class PinCommands:
         found_name = names.pop(found_key, None)
         return [other_key for other_key, name in names.items() if name == found_name]
 
-    def _without_cookie_name(self, pool: Pool, text: str) -> str:
-        """Return `text` if it is the key of a session, or else a sticky cookie in it that is."""
+    def _key_in(self, pool: Pool, text: str) -> str:
+        """Return `text` if it is the key of a session, or else a part of it that is."""
         keys_of_sessions = (
             key
-            for key in (text, *cookie_values(text, pool.rules))
+            for key in possible_keys(text, pool.rules)
             if self._find(pool, key) or self._find_cookie_without_pin(pool, key)
         )
         return next(keys_of_sessions, text)
@@ -258,7 +258,7 @@ class PinCommands:
         A hash is found whatever `pool` is, but the form `CLIENT HOST:PORT` only with
         `FORWARD_POOL`.
         """
-        candidates = self._keys_beginning_with(key)
+        candidates = self._keys_beginning_with(key.strip())
         now = self._mesh.clock.now()
         # The address is pinned under a key that is derived from the session's key.
         candidates += [endpoint_key(candidate) for candidate in candidates]

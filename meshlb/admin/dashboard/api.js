@@ -1,6 +1,8 @@
 // Requests to the admin API.
 
 const REQUEST_TIMEOUT_MS = 10000;
+// How long the error of a change is shown, unless the user dismisses it or makes another change.
+const FAULT_SHOWN_MS = 30000;
 const TOKEN_STORAGE_KEY = "meshlb-token";
 // The page is read-only if a listener serves it as a status page.
 const isReadOnly = document.body.classList.contains("reader");
@@ -23,6 +25,9 @@ async function ask(path, query = {}, options = {}) {
     cache: "no-store",
     signal: AbortSignal.timeout(REQUEST_TIMEOUT_MS),
     ...options,
+  }).catch(({ name }) => {
+    // Browsers word these errors differently, and none says more than this.
+    throw new Error(name === "TimeoutError" ? `no response within ${REQUEST_TIMEOUT_MS / 1000} s` : "the connection failed");
   });
 
   const body = await response.json().catch(() => null);
@@ -34,18 +39,30 @@ async function ask(path, query = {}, options = {}) {
   return body;
 }
 
-// Asks `question` in the dialog, and calls `send` if the user confirms.
-function confirmChange(button, question, send) {
+// Asks `question` in the dialog, below any `warnings`, and calls `send` if the user confirms.
+function confirmChange(button, question, send, warnings = []) {
+  update(byId("order-warning"), warnings.length && `Warning: ${warnings.join(". ")}.`);
   update(byId("order-text"), question);
-  update(byId("order-yes"), button.textContent);
+  update(byId("order-yes"), button.textContent, warnings.length && " anyway");
+  byId("order-yes").className = warnings.length ? "risky" : "";
   byId("order-yes").onclick = send;
   byId("order").showModal();
 }
 
+let faultTimer = null;
+
+// Shows the error or warning of a change for a while; an empty text removes it.
+function showFault(text) {
+  update(byId("order-fault"), text);
+  clearTimeout(faultTimer);
+  if (text) faultTimer = setTimeout(showFault, FAULT_SHOWN_MS, "");
+}
+
 // Sends a confirmed change to each of `paths` in turn, also after one has failed: a finding may have
-// ended meanwhile. An error, or else a warning, appears in the element `alert`, after `subject`.
-async function sendChange(subject, alert, method, paths, body) {
+// ended meanwhile. An error, or else a warning, is shown after `subject`.
+async function sendChange(subject, method, paths, body) {
   byId("order").close();
+  showFault("");
   let failure = "";
   let warning = "";
   for (const path of paths) {
@@ -58,7 +75,6 @@ async function sendChange(subject, alert, method, paths, body) {
     }
   }
   const fault = failure || warning;
-  update(alert, fault && `${subject}: ${fault}`);
-  if (fault) alert.scrollIntoView({ block: "nearest" });
+  showFault(fault && `${subject}: ${fault}`);
   refresh();
 }

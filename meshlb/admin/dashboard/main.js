@@ -2,6 +2,7 @@
 
 const INTERVAL_MS = 2000;
 const MOVES_INTERVAL_MS = 10000;
+const LINKS_IN_BANNER = 8;
 const FILTER_DEBOUNCE_MS = 150;
 
 // How many rows of a list are requested: at first, and after a click on "Show more". The node does
@@ -11,6 +12,8 @@ const limitOf = (list) => LIMITS[list][unfolded.has(list) ? 1 : 0];
 
 const main = document.querySelector("main");
 let lastSuccessAt = null;
+// The members in the latest answer, for the banner's links while this node does not answer.
+let knownMembers = [];
 let timer = null;
 let latestRound = 0;
 
@@ -18,6 +21,7 @@ let latestRound = 0;
 function showFailure(error) {
   const asksForToken = error instanceof Unauthorized && !isReadOnly;
   byId("ask-token").hidden = !asksForToken;
+  if (asksForToken) byId("login").hidden = true;
   if (error instanceof Unauthorized || error instanceof Refused || lastSuccessAt === null) {
     main.className = "unanswered";
     update(byId("summary"));
@@ -35,23 +39,38 @@ function showFailure(error) {
   } else if (error instanceof Refused) {
     showBanner("error silent", `This node refused the request: ${error.message}`);
   } else {
-    const reason = error.name === "TimeoutError" ? `no response within ${REQUEST_TIMEOUT_MS / 1000} s` : error.message;
-    showBanner("error silent", `This node does not answer: ${reason}; retrying.`,
-      lastSuccessAt && `What you see is from ${moment(lastSuccessAt)}.`);
+    const links = knownMembers.map(memberLink).filter(Boolean).slice(0, LINKS_IN_BANNER);
+    showBanner("error silent", `This node does not answer: ${error.message}; retrying.`,
+      lastSuccessAt && `What you see is from ${moment(lastSuccessAt)}.`, links);
   }
 }
 
 // Each node counts the sessions that it has moved, so only the sums of all nodes mean something.
 // They cost each member a query, and so are reused while this node's own sums stay the same.
-let clusterMoves = { basis: "", askedAt: 0, answer: null };
+let clusterMoves = { basis: "", filter: null, askedAt: 0, answer: null };
+
+// A node that is away cannot report its moves. So a sum to which it has contributed keeps its
+// `earlier` value, until the other nodes alone report more.
+function withMovesOfAbsentNodes(answer, earlier) {
+  const absent = answer.gaps.filter(({ is_loss }) => is_loss).map(({ node }) => node);
+  let { events } = answer;
+  for (const old of earlier.events.filter(({ nodes }) => nodes.some((node) => absent.includes(node)))) {
+    const isPartOfOld = ({ at, fields }) => at <= old.fields.last_at && fields.last_at >= old.at
+      && ["pool", "backend", "reason"].every((name) => fields[name] === old.fields[name]);
+    const remaining = sum(events.filter(isPartOfOld).map(({ fields }) => fields.sessions));
+    if (remaining < old.fields.sessions) events = [...events.filter((event) => !isPartOfOld(event)), old];
+  }
+  return { ...answer, events };
+}
 
 async function askForEvents(query) {
   const own = await ask("/v1/events", query);
   const isMove = ({ subject }) => subject === "session";
   const basis = JSON.stringify([query, own.events.filter(isMove)]);
   if (basis !== clusterMoves.basis || performance.now() - clusterMoves.askedAt > MOVES_INTERVAL_MS) {
-    const answer = await ask("/v1/events", { ...query, subject: "session", scope: "cluster" });
-    clusterMoves = { basis, askedAt: performance.now(), answer };
+    let answer = await ask("/v1/events", { ...query, subject: "session", scope: "cluster" });
+    if (query.match === clusterMoves.filter) answer = withMovesOfAbsentNodes(answer, clusterMoves.answer);
+    clusterMoves = { basis, filter: query.match, askedAt: performance.now(), answer };
   }
   const { events: moves, gaps, has_earlier } = clusterMoves.answer;
   const events = [...own.events.filter((event) => !isMove(event)), ...moves];
@@ -70,6 +89,9 @@ function askForAll(filter) {
 
 function showAll([status, { members }, traffic, pools, listeners, events, pins], filter) {
   byId("ask-token").hidden = true;
+  byId("login").hidden = isReadOnly || !sessionStorage.getItem(TOKEN_STORAGE_KEY);
+  byId("role").hidden = maySteer;
+  knownMembers = members;
   showFindings(status);
   showFigures(status, traffic);
   showTraffic(traffic);
@@ -115,11 +137,17 @@ main.addEventListener("click", ({ target }) => {
   }
 });
 byId("order-no").addEventListener("click", () => byId("order").close());
+byId("dismiss").addEventListener("click", () => showFault(""));
+byId("log-out").addEventListener("click", () => {
+  sessionStorage.removeItem(TOKEN_STORAGE_KEY);
+  location.reload(); // This also removes all data from the page.
+});
 byId("filter").addEventListener("input", () => refreshIn(FILTER_DEBOUNCE_MS));
 byId("pins").parentElement.addEventListener("toggle", refresh);
 byId("token-form").addEventListener("submit", (event) => {
   event.preventDefault();
-  sessionStorage.setItem(TOKEN_STORAGE_KEY, byId("token").value);
+  sessionStorage.setItem(TOKEN_STORAGE_KEY, byId("token").value.trim());
+  byId("token").value = "";
   refresh();
 });
 document.addEventListener("visibilitychange", () => document.hidden || refresh());

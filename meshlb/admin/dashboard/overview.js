@@ -5,15 +5,17 @@ const FINDINGS_IN_BANNER = 2;
 const FINDINGS_SHOWN = 4;
 const NODES_SHOWN = 5;
 const EVENTS_SHOWN = 14;
-// A finding of these kinds moves the pools above the charts.
+// A finding of these kinds, or about one backend, moves the pools above the charts.
 const BACKEND_KINDS = ["backends_down", "not_served", "locked_out", "panic"];
 
 // Shows `text` in the banner at the top, with the CSS classes `tone`; an empty text hides it.
-function showBanner(tone, text, when = "") {
+// `links` lead to the dashboards of other members.
+function showBanner(tone, text, when = "", links = []) {
   byId("verdict").hidden = !text;
   byId("verdict").className = tone;
   update(byId("verdict-text"), text);
   update(byId("verdict-since"), when);
+  update(byId("verdict-links"), links.length && spaced("Open another member:", ...links));
 }
 
 // Returns the manual's advice for a kind of finding.
@@ -41,13 +43,13 @@ async function confirmMute(button) {
   const ids = finding.split(" ");
   const { mutes = [] } = muted ? await ask("/v1/mutes").catch(() => ({})) : {};
   // If the findings are muted through their whole kind, that mute is the one to end.
-  const isKindMuted = mutes.some((mute) => mute.target === kind);
+  const isKindMuted = kind in RUNBOOKS && mutes.some((mute) => mute.target === kind);
   const targets = isKindMuted ? [kind] : ids;
   const quoted = ids.length > 1 ? `the ${ids.length} findings of “${text}”` : `“${text}”`;
   const subject = isKindMuted ? `all findings of the kind ${kind}` : quoted;
   const paths = targets.map((target) => `/v1/mutes/${encodeURIComponent(target)}`);
   const send = (method, body) => () =>
-    sendChange(targets.length > 1 ? text : targets[0], byId("mute-fault"), method, paths, body);
+    sendChange(targets.length > 1 ? text : targets[0], method, paths, body);
   if (muted) confirmChange(button, `Let ${subject} raise alarms again?`, send("DELETE"));
   else confirmChange(button, `Mute ${subject} for an hour, on all nodes?`, send("PUT", { for_s: 3600 }));
 }
@@ -75,21 +77,35 @@ function findingItem(finding, cluster, { isInGroup = false } = {}) {
     muteButton(finding));
 }
 
+// An idle mute covers no finding now, but would hide one that returns.
+function idleMuteItem({ target, until, text }) {
+  const finding = { id: target, kind: target, text: text || target, muted_until: until, stands_for: 1 };
+  return element("li", {},
+    element("div", {}, toned("muted", `Still muted: ${finding.text}`), " This hides nothing now, but would hide the finding if it came back.",
+      element("div", { class: "notes" }, small(`muted until ${moment(until)} · ${target}`))),
+    small(),
+    muteButton(finding));
+}
+
 // The node decides what is wrong in the cluster, and sends the most severe finding first.
-function showFindings({ node, cluster, findings, muted, unreported }) {
+function showFindings({ node, cluster, findings, muted, idle_mutes, unreported }) {
   const countOf = (items) => sum(items.map((finding) => finding.stands_for));
   const count = countOf(findings);
   document.title = `${count ? `(${count}) ` : ""}${node} · meshlb`;
   const all = [...findings, ...muted];
-  document.body.classList.toggle("backends-fail", all.some(({ kind }) => BACKEND_KINDS.includes(kind)));
-  const shown = unfolded.has("findings") ? all : all.slice(0, FINDINGS_SHOWN);
-  byId("findings").hidden = all.length === 0;
+  document.body.classList.toggle("backends-fail", all.some(({ kind, about }) => BACKEND_KINDS.includes(kind) || about.backend));
+  const items = [...all.map((finding) => findingItem(finding, cluster)), ...idle_mutes.map(idleMuteItem)];
+  const shown = unfolded.has("findings") ? items : items.slice(0, FINDINGS_SHOWN);
+  byId("findings").hidden = items.length === 0;
   update(byId("trouble"),
-    ...shown.map((finding) => findingItem(finding, cluster)),
-    shown.length < all.length && element("li", {}, unfoldButton("findings", "Show more findings")));
+    ...shown,
+    shown.length < items.length && element("li", {}, unfoldButton("findings", "Show more findings")));
 
   if (findings.length === 0) {
-    const note = unreported.length ? `no report from ${counted(unreported.length, "node")}` : "";
+    const note = [
+      idle_mutes.length && `${counted(idle_mutes.length, "mute")} still in force`,
+      unreported.length && `no report from ${counted(unreported.length, "node")}`,
+    ].filter(Boolean).join(" · ");
     if (muted.length) showBanner("muted", `All findings are muted (${number(countOf(muted))})`, note);
     else showBanner("good", "All is well", note);
     return;
@@ -140,10 +156,9 @@ function memberState({ state, condition, duties_given_up }) {
 }
 
 // Links to the member's own dashboard, except on a status page, whose readers are not meant to reach
-// the admin ports.
-function memberName({ name, is_self, admin_url }) {
-  const isLinked = !is_self && !isReadOnly && /^https?:\/\//.test(admin_url);
-  return element("strong", {}, isLinked ? element("a", { href: admin_url }, name) : name);
+// the admin ports. Returns false if there is no link.
+function memberLink({ name, is_self, admin_url }) {
+  return !is_self && !isReadOnly && /^https?:\/\//.test(admin_url) && element("a", { href: admin_url }, name);
 }
 
 function memberLoad({ state, witness, requests_per_s, connections, cpu_cores }) {
@@ -163,7 +178,7 @@ function showMembers(members, status) {
   ];
   const troubledFirst = (one, other) => (memberState(one) === "alive") - (memberState(other) === "alive");
   update(byId("members"), ...members.sort(troubledFirst).map((member) => element("li", {},
-    element("span", {}, memberName(member), member.is_self && small(" (this node)")),
+    element("span", {}, element("strong", {}, memberLink(member) || member.name), member.is_self && small(" (this node)")),
     state(memberState(member)),
     small(details(member).filter(Boolean).join(" · ")),
     // `for_s` is the age of the membership state, and not that of a condition such as "sick".
@@ -236,7 +251,7 @@ function showEvents({ events, gaps, has_earlier }, filter) {
   const hasMore = shown.length < runs.length || has_earlier;
   const uncounted = gaps.filter(({ is_loss }) => is_loss).map(({ node }) => node);
   update(byId("events"),
-    uncounted.length && element("p", {}, small(`Sessions that ${uncounted.join(", ")} moved are not counted.`)),
+    uncounted.length && element("p", {}, small(`Sessions that ${uncounted.join(", ")} moved may be missing.`)),
     ...[...days].flatMap(([day, list]) => [element("h3", {}, day), list]),
     !runs.length && empty(filter ? "No event matches the filter." : "None yet."),
     hasMore && !unfolded.has("events") && element("p", { class: "more" }, unfoldButton("events", "Show earlier events")));

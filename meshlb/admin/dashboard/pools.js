@@ -4,8 +4,9 @@
 const BACKENDS_SHOWN = 12;
 const BACKEND_COLUMNS = [
   ["Backend"], ["State", "whole"], ["Weight", "number"], ["Connections", "number"], ["Requests", "number"],
-  ["Errors", "number"], ["Median / 95 %", "number"], ["Pins", "number"], ["Actions", "action"],
+  ["Errors", "number"], ["Median / 95 %", "number"], ["Pins", "number"],
 ];
+const backendColumns = () => maySteer ? [...BACKEND_COLUMNS, ["Actions", "action"]] : BACKEND_COLUMNS;
 const SORT_RANK = { down: 0, failing: 0, draining: 1, maintenance: 1, up: 2 };
 
 // A backend may pass its health checks, and yet fail its clients.
@@ -24,15 +25,21 @@ function stateButtons(pool, backend) {
     current !== "maintenance" && button("maintenance", "Maintenance", "maintenance"));
 }
 
-function confirmBackendState(button) {
+async function confirmBackendState(button) {
   const { pool, backend, state } = button.dataset;
   const question = {
     draining: `Drain ${backend} of pool ${pool} on all nodes? It keeps its sessions and gets no new ones.`,
     maintenance: `Put ${backend} of pool ${pool} into maintenance on all nodes? It gets no requests, and its sessions move.`,
     up: `Let ${backend} of pool ${pool} serve again, on all nodes? Health checks then decide whether it is up.`,
   }[state];
-  const path = `/v1/pools/${encodeURIComponent(pool)}/backends/${encodeURIComponent(backend)}/state`;
-  confirmChange(button, question, () => sendChange(backend, byId("order-fault"), "PUT", [path], { state }));
+  const poolPath = `/v1/pools/${encodeURIComponent(pool)}`;
+  const path = `${poolPath}/backends/${encodeURIComponent(backend)}/state`;
+  try {
+    const { warnings } = state === "up" ? {} : await ask(`${poolPath}/impact`, { backends: backend, state });
+    confirmChange(button, question, () => sendChange(backend, "PUT", [path], { state }), warnings);
+  } catch (error) {
+    showFault(`${backend} was not changed: ${error.message || "the token is missing"}`);
+  }
 }
 
 // Says why a backend is in its state, has its weight, or gets fewer new sessions than the others.
@@ -61,7 +68,7 @@ function backendRows(pool, backend, isMinimum) {
   const isFailing = stateOf(backend) === "failing";
   const why = [isFailing && backend.failing, reasons(backend)].filter(Boolean).join("; ");
   return [
-    row(BACKEND_COLUMNS, [
+    row(backendColumns(), [
       spaced(backend.name, backend.name !== backend.address && code(backend.address)),
       spaced(state(stateOf(backend)), !isFailing && small(`for ${duration(backend.for_s)}`)),
       number(backend.weight),
@@ -70,9 +77,9 @@ function backendRows(pool, backend, isMinimum) {
       requests && (errors ? toned("error", number(errors)) : "0"),
       backend.median_s !== null && `${latency(backend.median_s)} / ${latency(backend.p95_s)}`,
       number(backend.pins),
-      maySteer && stateButtons(pool, backend),
+      ...maySteer ? [stateButtons(pool, backend)] : [],
     ]),
-    why && noteRow(BACKEND_COLUMNS, isFailing || backend.state === "down" ? "error" : "", why),
+    why && noteRow(backendColumns(), isFailing || backend.state === "down" ? "error" : "", why),
   ];
 }
 
@@ -105,10 +112,10 @@ function poolGroup(pool, filter, isMinimum) {
   if (backends.length > BACKENDS_SHOWN) backends.sort((one, other) => SORT_RANK[stateOf(one)] - SORT_RANK[stateOf(other)]);
   const list = `pool/${pool.name}`;
   const shown = unfolded.has(list) ? backends : backends.slice(0, BACKENDS_SHOWN);
-  return group(BACKEND_COLUMNS, heading, [
+  return group(backendColumns(), heading, [
     ...shown.flatMap((backend) => backendRows(pool, backend, isMinimum)),
     shown.length < backends.length
-      && noteRow(BACKEND_COLUMNS, "", unfoldButton(list, `Show all ${number(backends.length)} backends`)),
+      && noteRow(backendColumns(), "", unfoldButton(list, `Show all ${number(backends.length)} backends`)),
   ]);
 }
 
@@ -125,7 +132,7 @@ function showPools({ pools, matching, nodes }, filter) {
   update(byId("pools-scope"), `states of this node · figures of ${whose} · requests of the last 5 to 10 min`);
   update(byId("pools"),
     pools.length
-      ? groupedTable(BACKEND_COLUMNS, pools.map((pool) => poolGroup(pool, filter, missing.length > 0)))
+      ? groupedTable(backendColumns(), pools.map((pool) => poolGroup(pool, filter, missing.length > 0)))
       : empty(filter ? "No pool or backend matches the filter." : "This node has no pools."),
     truncationNote("pools", pools.length, matching, "pool"));
 }

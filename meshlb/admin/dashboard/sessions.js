@@ -35,7 +35,7 @@ function showExplanation(pin) {
 byId("explain-form").addEventListener("submit", async (event) => {
   event.preventDefault();
   try {
-    showExplanation(await ask("/v1/explain", { pool: byId("explain-pool").value, key: byId("explain-key").value }));
+    showExplanation(await ask("/v1/explain", { pool: byId("explain-pool").value.trim(), key: byId("explain-key").value }));
   } catch (error) {
     update(byId("answer"), element("p", {}, error.message || "The token is missing."));
   }

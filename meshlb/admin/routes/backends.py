@@ -9,6 +9,7 @@ from collections.abc import Awaitable, Callable, Iterable
 from typing import Final
 
 from meshlb.admin.call import Call
+from meshlb.admin.commands.consequences import warn_before_taking_out
 from meshlb.admin.commands.overriding import (
     ReceiptView,
     override_pool_states,
@@ -16,8 +17,8 @@ from meshlb.admin.commands.overriding import (
     override_states,
     receipt_view,
 )
-from meshlb.admin.confirming import BY_ALL_NODES, ConfirmPolicy, ProbeResults
-from meshlb.admin.refusals import after_change, bad_request
+from meshlb.admin.confirming import BY_ALL_NODES, ConfirmPolicy, ProbeResults, Warnings
+from meshlb.admin.refusals import after_change, backend_named, bad_request
 from meshlb.admin.route import READ, STEER, Parameter, route
 from meshlb.cluster.backends.overrides import WEIGHT
 from meshlb.cluster.transport.broadcasts import Receipt, merge_receipts
@@ -30,7 +31,8 @@ from meshlb.views import (
 
 BACKEND_PATH: Final = "/v1/pools/{pool}/backends/{backend}"
 
-SETTABLE_STATES: Final = (BackendState.UP, BackendState.DRAINING, BackendState.MAINTENANCE)
+OUT_OF_SERVICE: Final = (BackendState.DRAINING, BackendState.MAINTENANCE)
+SETTABLE_STATES: Final = (BackendState.UP, *OUT_OF_SERVICE)
 """The states that an operator can set. `down` is missing, as only health checks set it."""
 
 
@@ -104,6 +106,29 @@ async def _set_all_states(call: Call) -> PoolOrder:
         lambda partner: override_pool_states(call.mesh, partner, state),
     )
     return {"pool": pool.name, "state": state, **receipt_view(receipt)}
+
+
+@route(
+    "GET",
+    "/v1/pools/{pool}/impact",
+    role=READ,
+    query=[
+        Parameter("backends", str, "Their names, with commas between them.", is_required=True),
+        Parameter("state", OUT_OF_SERVICE, "The state that they would get.", is_required=True),
+    ],
+    errors={404: "unknown_backend"},
+    allowed_in_lockdown=True,
+)
+async def _impact(call: Call) -> Warnings:
+    """Say whether this node would refuse clients if some backends were taken out of service."""
+    pool = call.pool()
+    state = call.query.get("state")
+    names = call.query.get("backends")
+    if not names or state is None or state not in OUT_OF_SERVICE:
+        raise bad_request('`backends` is required, and `state` must be "draining" or "maintenance"')
+    leaving = {backend_named(pool, name).name for name in names.split(",")}
+    warnings = warn_before_taking_out(call.serving.plane, pool, leaving, BackendState(state))
+    return {"warnings": list(warnings)}
 
 
 async def _override_in_each(

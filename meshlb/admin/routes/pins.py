@@ -31,7 +31,7 @@ SESSION_PARAMETERS: Final = (
     Parameter(
         "key",
         str,
-        "The session key as the client sends it, a cookie as `NAME=value`, or the key's hash.",
+        "The session key as the client sends it, a cookie or URL that has it, or the key's hash.",
         is_required=True,
     ),
 )
@@ -95,7 +95,7 @@ async def _unpin(call: Call) -> dict[Literal["unpinned"], bool]:
         unpinned = (SessionKey(bytes.fromhex(pin.key)),)
         call.change_query = ChangeQuery(unpinned=unpinned, epoch=pin.epoch)
     if not await call.parts.pins.unpin(pool, key):
-        raise _no_pin_error(pool)
+        raise _no_pin_error(call, pool)
     return {"unpinned": True}
 
 
@@ -116,7 +116,7 @@ async def _explain(call: Call) -> Explanation:
     pool, key = _pool_and_key(call)
     explanation = call.parts.pins.explain(pool, key)
     if explanation is None:
-        raise _no_pin_error(pool)
+        raise _no_pin_error(call, pool)
     session_key = SessionKey(bytes.fromhex(explanation.key))
     if await call.parts.move_reports.fetch_missing(session_key, explanation.epoch):
         explanation = call.parts.pins.explain(pool, key) or explanation
@@ -147,8 +147,14 @@ def _pool_and_key(call: Call) -> tuple[PoolName, str]:
     return PoolName(pool), key
 
 
-def _no_pin_error(pool: str) -> AdminError:
+def _no_pin_error(call: Call, pool: str) -> AdminError:
     if pool == FORWARD_POOL:
         form = "'CLIENT HOST:PORT', with an address or a user as CLIENT, and a name as HOST"
         return AdminError(404, "no_pin", f"the key has no pin; a forward proxy's keys are {form}")
-    return AdminError(404, "no_pin", f"the key has no pin in the pool {pool!r} on this node")
+    rules = pool_named(call.serving, pool).rules
+    if keys := " or ".join(dict.fromkeys(rule.key_description for rule in rules)):
+        hint = f"the pool recognises sessions by {keys}, and a pin expires when it is not used"
+    else:
+        hint = "the pool has no `sticky` rule"
+    message = f"the key has no pin in the pool {pool!r} on this node; {hint}"
+    return AdminError(404, "no_pin", message)

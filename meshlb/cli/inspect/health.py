@@ -72,6 +72,14 @@ def finding_rows(found: Sequence[Finding], status: StatusView) -> dict[str, Text
     for finding in (*found, *muted_findings(status)):
         row = "muted" if finding.is_muted else finding.kind.replace("_", " ")
         lines_by_row.setdefault(row, []).extend(finding_lines(finding, status))
+    for mute in status.idle_mutes:
+        subject = f"{mute.text} [{mute.target}]" if mute.text else mute.target
+        until = plain_text.format_time(mute.until)
+        line = f"{subject}: hides nothing now, but stays muted until {until}"
+        advice = f"; end that with `meshlb unmute {mute.target}`"
+        lines_by_row.setdefault("muted", []).append(
+            Text.assemble(legible(line), (legible(advice), "dim"))
+        )
 
     if names := status.unreported:  # These live members have not sent their findings.
         why = "starting or unreachable; ask there too"

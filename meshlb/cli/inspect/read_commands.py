@@ -365,10 +365,10 @@ def explain(
     """Explain how the session KEY, or a URL, is routed.
 
     Shows which node pinned the session, when, and why it moved. KEY is what the client sends (a
-    cookie's value, NAME=value or a whole Cookie line, a header's value, an address), or the hash
-    that `meshlb pins`, the dashboard or the access log shows. `-` reads it from standard input,
-    where no other user sees it. With --url, shows the listener, the route with its filters and
-    pool, and if it uses the fast path.
+    cookie's value, NAME=value or a whole Cookie line, a header's value, an address, a room's URL),
+    or the hash that `meshlb pins`, the dashboard or the access log shows. `-` reads it from
+    standard input, where no other user sees it. With --url, shows the listener, the route with its
+    filters and pool, and if it uses the fast path.
     For a shared key, shows the connections at each node.
     At a forward proxy, KEY is 'CLIENT HOST:PORT', with an address or a user as CLIENT.
     For other listeners than HTTP, write tcp://HOST:PORT, udp://HOST:PORT or tls://NAME:PORT.

@@ -169,6 +169,7 @@ class TopScreen:
             # Pins are the entries of the stick table; "behind" means that the node lacks some.
             f"{status.pins:,} pins" + ("" if status.in_sync else ", behind"),
             f"up {plain_text.format_duration(status.uptime_s)}",
+            *([f"idle mutes: {len(status.idle_mutes):,}"] if status.idle_mutes else ()),
             "q quits",
         ]
         yield Text.assemble((status.node, "bold"), (f" · {' · '.join(node_details)}", "dim"))

@@ -4,7 +4,9 @@ Each asks one node's admin API to set a state, which then applies on all nodes. 
 implements `--wait`.
 """
 
+import sys
 from collections.abc import Sequence
+from contextlib import suppress
 from typing import Any, Final
 
 import click
@@ -39,6 +41,12 @@ _node_option = click.option(
 )
 _all_option = click.option(
     "--all", "are_all", is_flag=True, help="Apply to all backends of the pool."
+)
+_yes_option = click.option(
+    "--yes",
+    "is_sure",
+    is_flag=True,
+    help="Do not ask for confirmation at a terminal, even for the last backend that serves.",
 )
 _timeout_option = duration_option(
     "--timeout", "timeout_s", help_text="Wait at most this long, such as 10m; implies --wait."
@@ -77,6 +85,7 @@ _ignore_option = click.option(
     help_text="How long requests in flight may take after --move, or after the cut; 1m by default.",
 )
 @_ignore_option
+@_yes_option
 @click.argument("backends", metavar="[BACKEND]...", nargs=-1)
 def drain(
     client: AdminClient,
@@ -90,6 +99,7 @@ def drain(
     cut_after_s: float | None,
     finish_s: float | None,
     ignored: tuple[str, ...],
+    is_sure: bool,
     backends: tuple[str, ...],
 ) -> int | None:
     """Send no new sessions to each BACKEND, on all nodes.
@@ -115,7 +125,11 @@ def drain(
         raise CommandUsageError("--finish is the time after a move; give --move too")
     if cut_after_s is not None and move_s is None:
         raise CommandUsageError("--cut-after is a time after a move; give --move too")
-    if not _should_wait(wait, timeout_s, ignored, is_node=is_node):
+    should_wait = _should_wait(wait, timeout_s, ignored, is_node=is_node)
+    # With --move, the last backend is refused further down.
+    if not (is_sure or as_json or is_node or are_all) and move_s is None:
+        _confirm_if_last(client, "draining", pool, backends)
+    if not should_wait:
         _set_state(client, as_json, "draining", pool, backends, is_node=is_node, are_all=are_all)
         return None
     backend_keys = _selected_backends(client, pool, backends, are_all=are_all)
@@ -175,9 +189,15 @@ def ready(
 @admin_options
 @pool_option
 @_all_option
+@_yes_option
 @click.argument("backend", required=False)
 def maintenance(
-    client: AdminClient, as_json: bool, pool: str | None, are_all: bool, backend: str | None
+    client: AdminClient,
+    as_json: bool,
+    pool: str | None,
+    are_all: bool,
+    is_sure: bool,
+    backend: str | None,
 ) -> None:
     """Send no requests to BACKEND, on all nodes.
 
@@ -191,7 +211,29 @@ def maintenance(
     if backend is None and not are_all:
         raise CommandUsageError("name a BACKEND, or use --all")
     backends = () if backend is None else (backend,)
+    if not (is_sure or as_json or are_all):
+        _confirm_if_last(client, "maintenance", pool, backends)
     _set_state(client, as_json, "maintenance", pool, backends, are_all=are_all)
+
+
+def _confirm_if_last(
+    client: AdminClient, state: str, pool: str | None, backends: Sequence[str]
+) -> None:
+    """Ask the operator at a terminal first, if clients would be refused without `backends`."""
+    # A script cannot answer; it gets a warning with the result.
+    if not (backends and sys.stdin.isatty() and sys.stderr.isatty()):
+        return
+    backend_keys = resolve_backends(client, pool, backends)
+    warnings: list[str] = []
+    for pool_name in _pools_of(backend_keys):
+        path = f"/v1/pools/{quote_path_segment(pool_name)}/impact"
+        names = ",".join(name for owner, name in backend_keys if owner == pool_name)
+        with suppress(NodeRefusedError):  # A hint must not make its command fail.
+            warnings += client.get(path, backends=names, state=state)["warnings"]
+    for warning in warnings:
+        echo(f"warning: {warning}", err=True)
+    if warnings and not click.confirm("Go on anyway?", err=True):
+        raise NodeRefusedError("cancelled; nothing was changed")
 
 
 def _should_wait(

@@ -26,6 +26,12 @@ def open_findings_from_events() -> dict[str, tuple[str, bool]]:
     return open_findings
 
 
+def last_texts_from_events() -> dict[str, str]:
+    """Return the latest text of each finding in the recent events, by its id."""
+    starts = (entry.fields for entry in recent.all() if entry.event == "finding started")
+    return {fields["id"]: fields["text"] for fields in starts}
+
+
 class FindingEvents:
     """Logs the start or end of a finding once two evaluations in a row have shown it."""
 

@@ -75,6 +75,19 @@ def with_mutes(findings: Sequence[Finding], mutes: Iterable[Mute]) -> list[Findi
     return list(map(with_mute, findings))
 
 
+def idle_mutes(findings: Sequence[Finding], mutes: Iterable[Mute]) -> list[Mute]:
+    """Return the mutes that hide none of `findings`, which are the result of `with_mutes`."""
+    muted = [finding for finding in findings if finding.is_muted]
+    in_use = {
+        *(name for finding in muted for name in (finding.kind, finding.id)),
+        *legacy_ids(muted).values(),
+        *(summary.id for summary, _ in pool_summaries(muted)),
+    }
+    # If two nodes have muted one target at once, it has two slots; the later mute applies.
+    by_target = {mute.target: mute for mute in sorted(mutes)}
+    return [mute for target, mute in by_target.items() if target not in in_use]
+
+
 def _covers(mute: Mute, finding: Finding) -> bool:
     """Return whether `finding` is no worse than what the operator has muted."""
     # A finding's extent is the number of its failing backends, or else its rank within its

@@ -107,7 +107,7 @@ def split_room_findings(misplaced: Iterable[tuple[str, KeyRule, int]]) -> Iterat
             )
         elif not rule.kind.is_personal:  # A key that belongs to one user cannot name a room.
             findings_by_pool[pool] = SPLIT_ROOM(
-                pool=pool, count=count, key=_describe_key(rule), after_s=SPLIT_ROOM_DELAY_S
+                pool=pool, count=count, key=rule.key_description, after_s=SPLIT_ROOM_DELAY_S
             )
     yield from findings_by_pool.values()
 
@@ -116,14 +116,14 @@ def stickiness_findings(checks: Mapping[str, RuleCheck]) -> Iterator[Finding]:
     """Yield a finding for each pool whose traffic shows that its sticky rule does not work."""
     for pool, check in checks.items():
         if check.fault is not None:
-            keys = [_describe_key(rule) for rule in check.rules]
+            keys = [rule.key_description for rule in check.rules]
             yield NOT_STICKY[check.fault.flaw](pool=pool, cookie=check.fault.cookie, keys=keys)
 
 
 def other_protocol_findings(counts: Mapping[Pool, int]) -> Iterator[Finding]:
     """Yield a finding for each pool whose `mqtt` or `rdp` rule cannot read what clients send."""
     for pool, count in counts.items():
-        keys = [_describe_key(rule) for rule in pool.rules if rule.kind.read_first_bytes]
+        keys = [rule.key_description for rule in pool.rules if rule.kind.read_first_bytes]
         yield OTHER_PROTOCOL(pool=pool.name, keys=keys, count=count)
 
 
@@ -131,8 +131,3 @@ def duplicate_id_findings(counts: Mapping[str, int]) -> Iterator[Finding]:
     """Yield a finding for each pool where a `learn` rule got one session id from two backends."""
     for pool, count in counts.items():
         yield DUPLICATE_IDS(pool=pool, count=count)
-
-
-def _describe_key(rule: KeyRule) -> str:
-    """Return what a sticky rule uses as the session key, such as the name of a cookie."""
-    return rule.kind.described_as or rule.name

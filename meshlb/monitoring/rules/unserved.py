@@ -98,7 +98,7 @@ def unserved_pool_finding(
         discovery: the state of its service discovery, if it has any.
         protocols: the protocols of the listeners that use it, which decide what clients notice.
     """
-    effect = _effect_on_clients(protocols)
+    effect = effect_on_clients(protocols)
     up_backends = [backend for backend in backends if backend.state is BackendState.UP]
     if up_backends and not any(backend.weight for backend in up_backends):
         return ALL_WEIGHTS_ZERO(pool=name, effect=effect, why="")
@@ -148,7 +148,7 @@ def protocols_by_pool(listeners: Iterable[ListenerSettings]) -> dict[str, set[st
     return protocols
 
 
-def _effect_on_clients(protocols: Collection[str]) -> str:
+def effect_on_clients(protocols: Collection[str]) -> str:
     """Return words such as "get 503", which complete "so clients ..."."""
     effects = [effect for protocol, effect in _EFFECTS.items() if protocol in protocols]
     return " or ".join(effects) or _HTTP_EFFECT

@@ -192,6 +192,11 @@ class KeyRule:
         return self.identifies_client and not self.jwt_claim
 
     @property
+    def key_description(self) -> str:
+        """What the rule uses as the session key, in words; such as the name of a cookie."""
+        return self.kind.described_as or self.name
+
+    @property
     def names_rooms(self) -> bool:
         """Whether a key is shared, and is a room's name instead of an address or a certificate."""
         return self.is_shared and self.kind.is_text

@@ -6,7 +6,13 @@ import pytest
 
 from meshlb.cluster.backends.mute_overrides import MUTE, MUTE_S_MAX, Mute
 from meshlb.monitoring.findings.finding import ERROR, WARNING, Finding, Wording
-from meshlb.monitoring.findings.mutes import MUTES_MAX, free_slot, mutes_in_force, with_mutes
+from meshlb.monitoring.findings.mutes import (
+    MUTES_MAX,
+    free_slot,
+    idle_mutes,
+    mutes_in_force,
+    with_mutes,
+)
 
 
 @pytest.mark.parametrize(
@@ -32,6 +38,15 @@ def test_a_muted_outage_returns_if_more_backends_fail() -> None:
     found = [one, one._replace(backends=(("app", "s1"), ("app", "s2")))]
     marked = with_mutes(found, [Mute(one.id, 0, 9, covers_errors=True, backends=1)])
     assert [each.is_muted for each in marked] == [True, False]
+
+
+def test_a_mute_is_idle_unless_it_hides_a_finding() -> None:
+    hidden = Finding(WARNING, "disk", Wording("The disk fills up"))
+    worse = Finding(ERROR, "sick", Wording("A node is sick"))
+    targets = (hidden.id, "disk", worse.id, "clocks", "clocks")
+    mutes = [Mute(target, 0, 9, covers_errors=False) for target in targets]
+    idle = idle_mutes(with_mutes([hidden, worse], mutes), mutes)
+    assert [mute.target for mute in idle] == ["clocks", worse.id]
 
 
 def test_mutes_share_a_fixed_number_of_slots() -> None:
