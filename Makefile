@@ -55,7 +55,7 @@ PATHS := $(wildcard $(subst ::, ,$(subst ', ,$(subst ", ,$(filter-out -%,$(PYTES
 STANDARD_TIMEOUT := $(if $(PATHS),,--override-ini=faulthandler_timeout=420)
 
 .DEFAULT_GOAL := help
-.PHONY: help venv install-dependencies install-meshlb test test-standard test-all test-extended test-alone costs coverage mutants gate check fmt demo bench sim beside lost-words twins outages sick protocols spellings runbooks guest kubelet bugs soak model fuzz lock program deb image chart archive dist clean
+.PHONY: help venv install-dependencies install-meshlb test test-standard test-all test-extended test-alone costs coverage mutants gate check fmt demo bench sim push-histories beside lost-words twins outages sick protocols spellings runbooks guest kubelet bugs soak model fuzz lock program deb image chart archive dist clean
 
 help:
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-14s %s\n", $$1, $$2 }' Makefile
@@ -246,6 +246,10 @@ bench: $(STAMP)
 sim: $(STAMP)
 	$(BIN)/python -m tests.sim$(if $(DAYS),.days) $(if $(SEED),--seed $(SEED),--seeds $(or $(SEEDS),200)) \
 		$(if $(NODES),--nodes $(NODES)) $(if $(STEPS),--steps $(STEPS)) $(if $(ROLL),--roll $(ROLL)) $(if $(START),--start) $(if $(SICK),--sick) $(if $(WITNESS),--witness) $(if $(PARTIAL),--partial)
+
+# Play histories of pushes, reloads, rotations and absences: SEEDS=2000, or SEED=7 to print one.
+push-histories: $(STAMP)
+	$(BIN)/python -m tests.sim.push_histories $(if $(SEED),--seed $(SEED),--seeds $(or $(SEEDS),200))
 
 # Compare imported configurations with HAProxy, nginx and Squid: PROXY=nginx SEED=7 SAMPLES=500;
 # ONLY=access, edits, received, routing or snippets.

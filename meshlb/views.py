@@ -153,6 +153,23 @@ class PushedView:
     at: str
     files: tuple[str, ...] = ()
     """Files that were pushed together with it."""
+    superseded: Mapping[str, str] = field(default_factory=dict)
+    """The files that a reload has replaced since, each with the first node that did."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class EarlierPushView:
+    """One of the last pushed configurations."""
+
+    number: int
+    by: str
+    at: str
+    goes_back_to: int | None = None
+    """The push whose configuration this one has restored."""
+    changes: tuple[str, ...] | None = None
+    """A line for each option and file, without secrets; None if that was not recorded."""
+    superseded: Mapping[str, str] = field(default_factory=dict)
+    """For the last push, the files that a reload has replaced, each with the first such node."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -25,7 +25,7 @@ SECTIONS: Final = {
         ("setup.importing", ("import",)),
         ("run", ("check",)),
         ("steer.change_commands", ("reload",)),
-        ("steer.pushing", ("push",)),
+        ("steer.pushing", ("push", "history")),
     ),
     "Inspect": (
         ("inspect.read_commands", ("status", "members", "pools", "pins", "explain", "heals")),
@@ -70,6 +70,7 @@ SUMMARIES: Final = {
     "check": "Check the configuration file CONFIG and list all its errors.",
     "reload": "Make the node apply its configuration file again.",
     "push": "Apply the configuration FILE on all nodes, or on none.",
+    "history": "List the last ten pushes, and what each has changed.",
     "status": "Show whether all is well in the cluster, and the state of the node.",
     "members": "List the members of the cluster as this node sees them.",
     "pools": "List the pools and their backends, with the load of all nodes.",

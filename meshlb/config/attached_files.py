@@ -57,20 +57,22 @@ class _FileOption(NamedTuple):
 
 def attachments_named_in(*documents: Mapping[str, Any]) -> list[str]:
     """Return each file to attach that the documents name, once; ignore malformed values."""
-    return list(
-        dict.fromkeys(
-            name for document in documents for name in _attachments_in_table(Settings, document)
-        )
-    )
+    return list(dict.fromkeys(name for _, name in attachments_with_options(*documents)))
 
 
-def _attachments_in_table(table: type[Table], document: object) -> Iterator[str]:
-    """Yield the files to attach that `document`, a table of the class `table`, names."""
+def attachments_with_options(*documents: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
+    """Yield (the option's key, such as `users_file`, and the name) for each file to attach."""
+    for document in documents:
+        yield from _attachments_in_table(Settings, document)
+
+
+def _attachments_in_table(table: type[Table], document: object) -> Iterator[tuple[str, str]]:
+    """Yield (key, name) for the files that `document`, a table of the class `table`, names."""
     if isinstance(document, Mapping):
         for option in _file_options(table):
             value = document.get(option.key)
             if option.table_class is None:
-                yield from paths.texts(value)
+                yield from ((option.key, name) for name in paths.texts(value))
                 continue
             tables = value if isinstance(value, list) else [value]
             if option.is_map:

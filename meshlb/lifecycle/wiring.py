@@ -90,7 +90,9 @@ from meshlb.wire.seal import Keyring, cluster_label
 from meshlb.workers.supervisor import Supervisor
 from meshlb.workers.worker_process import WorkerSpawner
 lazy from meshlb.node.addresses.new_addresses import NewAddressCheck
-lazy from meshlb.node.config.common_file import PushParticipant, push_record_file
+lazy from meshlb.node.config.applied_push import PushRecord
+lazy from meshlb.node.config.common_file import PushParticipant
+lazy from meshlb.node.config.push_history import PushHistory
 lazy from meshlb.node.config.pushing import ConfigPusher
 lazy from meshlb.node.config.rotations import CredentialRotator
 lazy from meshlb.node.values import NodeValues
@@ -257,6 +259,7 @@ class Node:
         reloader = Reloader(
             self.parts.config.load,
             self.settings,
+            folder=self.parts.config.path.absolute().parent,
             mesh=self.mesh,
             serving=self.serving,
             overrides=self._overrides,
@@ -384,11 +387,13 @@ class Node:
             self.parts.config,
             values=values.shared,
             reloader=self.reloader,
-            push_record=push_record_file(folder, cluster_label(cluster.name)),
+            push_record=PushRecord(folder, cluster_label(cluster.name)),
             backup_folder=folder,
         )
         new_addresses = NewAddressCheck(self.mesh, self.addresses.addresses)
-        return ConfigPusher(pushed_config, self.mesh, self.releases, new_addresses)
+        return ConfigPusher(
+            pushed_config, self.mesh, self.releases, new_addresses, PushHistory(values.shared)
+        )
 
     def _new_rotator(self, values: NodeValues | None) -> CredentialRotator | None:
         if self.config_pusher is None or values is None:

@@ -167,6 +167,9 @@ WORDINGS: Final = {
     "wrote to disk the configuration with this serial number, pushed by this user": EventWording(
         "configuration", "This node saved the configuration of push {number} by {by}"
     ),
+    "files of the last push are superseded by those of this node": EventWording(
+        "configuration", "This node has replaced files of push {number}: {files}"
+    ),
     "upgrade: the new program is there": EventWording("upgrade", "An upgrade to {version} began"),
     "upgrade: this process has taken over": EventWording(
         "upgrade", "The upgrade to {version} is done"

@@ -362,6 +362,7 @@ def _push_fields(config: ConfigParts) -> dict[str, Any]:
             by=pushed.file.by,
             at=iso_time(pushed.at_ms / SECOND_MS),
             files=tuple(pushed.file.attachments),  # The files that were pushed along with it.
+            superseded=dict(pushed.file.superseded),
         ),
         "differing": pusher.differing_members(),
         "waiting_for": pusher.waiting_for,

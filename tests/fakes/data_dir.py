@@ -15,7 +15,7 @@ NEEDED = (
 )
 """Files whose damage stops a node, unless it may move them aside."""
 
-DISPENSABLE = ("certificates", "members", "owner", "pushed", "values/owner")
+DISPENSABLE = ("certificates", "members", "owner", "pushed", "pushed-files", "values/owner")
 """Files without which a node always starts, and says so."""
 
 
@@ -51,7 +51,7 @@ NEVER_READ = (
     "values/ahead",
 )
 
-OF_OTHER_CLUSTERS = ("keyring.*", "members.*", "overrides.*", "pushed.*")
+OF_OTHER_CLUSTERS = ("keyring.*", "members.*", "overrides.*", "pushed.*", "pushed-files.*")
 """They get their usual names again before they are read."""
 
 

@@ -642,6 +642,7 @@ class FakeNode:
         is_forced: bool,
         is_for_upgrade: bool,
         takes_addresses: bool,
+        goes_back_to: int,
     ) -> PushView:
         if self.faults:
             raise AdminError(422, "faulty_configuration", "not pushed", faults=self.faults)

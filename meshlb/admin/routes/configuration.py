@@ -5,22 +5,28 @@ together. A lockdown is the time while stolen cluster secrets are being replaced
 """
 
 import json
+import re
 from base64 import b64decode
 from collections.abc import Sequence
-from typing import Final, Literal
+from typing import TYPE_CHECKING, Final, Literal
 
 from meshlb.admin.call import Call
 from meshlb.admin.confirming import ConfirmPolicy
 from meshlb.admin.refusals import bad_request
-from meshlb.admin.route import EVERYTHING, Parameter, route
+from meshlb.admin.route import EVERYTHING, READ, Parameter, route
 from meshlb.core.configuration.common_file import FILE_BYTES_MAX
 from meshlb.errors import AdminError, ConfigError
 from meshlb.node.config.reloading import PartlyAppliedError
 from meshlb.views import (
+    EarlierPushView,
     PushPreviewView,
     PushView,
     RotationView,
+    iso_time,
 )
+
+if TYPE_CHECKING:
+    from meshlb.node.config.pushing import ConfigPusher
 
 AUTHOR_CHARACTERS_MAX: Final = 100
 """The longest name that the author of a push may give."""
@@ -31,6 +37,9 @@ PUSHED_BYTES_MAX: Final = 3 * FILE_BYTES_MAX
 FORCE_PARAMETER: Final = Parameter("force", bool, "Like `meshlb push --force`.")
 TAKE_ADDRESSES_PARAMETER: Final = Parameter(
     "take_addresses", bool, "Like `meshlb push --take-addresses`."
+)
+BACK_TO_PARAMETER: Final = Parameter(
+    "back_to", int, "Like `meshlb push --back-to`; the body must be empty."
 )
 AUTHOR_PARAMETER: Final = Parameter("by", str, "Who asks, for the events.")
 FILE_PARAMETERS: Final = (
@@ -69,10 +78,12 @@ async def _reload(call: Call) -> dict[Literal["changes"], Sequence[str]]:
         FORCE_PARAMETER,
         Parameter("for_upgrade", bool, "Also accept changes that need an upgrade."),
         TAKE_ADDRESSES_PARAMETER,
+        BACK_TO_PARAMETER,
         AUTHOR_PARAMETER,
     ],
     body=FILE_PARAMETERS,
     errors={
+        404: "unknown_push",
         409: "busy outdated no_majority no_cluster",
         422: "faulty_configuration",
         504: "undecided",
@@ -86,16 +97,15 @@ async def _push(call: Call) -> PushView:
     author = _author(call)
     is_forced = call.flag("force")
     is_for_upgrade = call.flag("for_upgrade")
-    content, attached_files = _parse_pushed_files(call, await call.read_body(PUSHED_BYTES_MAX))
-    if call.config.pusher is None:
-        raise _no_cluster_error()
-    return await call.config.pusher.push(
+    content, attached_files, goes_back_to = await _files_to_push(call)
+    return await _pusher(call).push(
         content,
         attachments=attached_files,
         by=author,
         is_forced=is_forced,
         is_for_upgrade=is_for_upgrade,
         takes_addresses=call.flag(TAKE_ADDRESSES_PARAMETER.name),
+        goes_back_to=goes_back_to,
     )
 
 
@@ -104,24 +114,59 @@ async def _push(call: Call) -> PushView:
     "/v1/configuration/preview",
     role=EVERYTHING,
     confirm=ConfirmPolicy(skip_because="it changes nothing"),
-    query=[FORCE_PARAMETER, TAKE_ADDRESSES_PARAMETER, AUTHOR_PARAMETER],
+    query=[FORCE_PARAMETER, TAKE_ADDRESSES_PARAMETER, BACK_TO_PARAMETER, AUTHOR_PARAMETER],
     body=FILE_PARAMETERS,
-    errors={409: "busy outdated no_majority no_cluster", 422: "faulty_configuration"},
+    errors={
+        404: "unknown_push",
+        409: "busy outdated no_majority no_cluster",
+        422: "faulty_configuration",
+    },
 )
 async def _preview(call: Call) -> PushPreviewView:
     """Have all live members check a file as for a push, and say what it would change."""
     author = _author(call)
     is_forced = call.flag("force")
-    content, attached_files = _parse_pushed_files(call, await call.read_body(PUSHED_BYTES_MAX))
-    if call.config.pusher is None:
-        raise _no_cluster_error()
-    return await call.config.pusher.preview(
+    content, attached_files, goes_back_to = await _files_to_push(call)
+    return await _pusher(call).preview(
         content,
         attachments=attached_files,
         by=author,
         is_forced=is_forced,
         takes_addresses=call.flag(TAKE_ADDRESSES_PARAMETER.name),
+        goes_back_to=goes_back_to,
     )
+
+
+@route("GET", "/v1/configuration/history", role=READ, errors={409: "no_majority no_cluster"})
+async def _history(call: Call) -> dict[Literal["pushes"], Sequence[EarlierPushView]]:
+    """Return the last ten pushes, oldest first, with what each has changed."""
+    pusher = _pusher(call)
+    entries = await pusher.history()
+    last_push = pusher.participant.agreed.file
+    notes = {} if last_push is None else {last_push.ident: last_push.superseded}
+    pushes = tuple(
+        EarlierPushView(
+            number=entry.number,
+            by=entry.by,
+            at=iso_time(entry.at_ms / 1_000),
+            goes_back_to=entry.goes_back_to or None,
+            changes=entry.changes if entry.is_compared else None,
+            superseded=dict(notes.get(entry.ident, ())),
+        )
+        for entry in reversed(entries)
+    )
+    return {"pushes": pushes}
+
+
+async def _files_to_push(call: Call) -> tuple[bytes, dict[str, bytes], int]:
+    """Return (the main file, the files with it, the push that they are from or 0)."""
+    body = await call.read_body(PUSHED_BYTES_MAX)
+    number = call.query.get(BACK_TO_PARAMETER.name)
+    if number is None:
+        return *_parse_pushed_files(call, body), 0
+    if body or not re.fullmatch(r"[0-9]{1,18}", number):
+        raise bad_request("`back_to` must be the number of a push, and the body must be empty")
+    return *await _pusher(call).earlier_files(int(number)), int(number)
 
 
 def _author(call: Call) -> str:
@@ -132,9 +177,12 @@ def _author(call: Call) -> str:
     return author
 
 
-def _no_cluster_error() -> AdminError:
-    message = "this node is not in a cluster: edit its file and run `meshlb reload`"
-    return AdminError(409, "no_cluster", message)
+def _pusher(call: Call) -> ConfigPusher:
+    """Return the coordinator of pushes, or raise `AdminError` if this node has none."""
+    if call.config.pusher is None:
+        message = "this node is not in a cluster: edit its file and run `meshlb reload`"
+        raise AdminError(409, "no_cluster", message)
+    return call.config.pusher
 
 
 @route(

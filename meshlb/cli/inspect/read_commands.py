@@ -27,6 +27,7 @@ from meshlb.cli.options import admin_options, pool_option, secret_argument
 from meshlb.cli.pair_wording import describe_casting_vote, describe_rooms_of_pair
 from meshlb.cli.queries import fetch_grouped_status, fetch_routes, fetch_status
 from meshlb.monitoring.decoded_views import decode, decode_each
+from meshlb.text.name_lists import shortened_list
 
 CERTIFICATE_NAMES_SHOWN: Final = 3
 """The most names shown for a certificate; `--json` has all."""
@@ -147,7 +148,10 @@ def _describe_configuration(config: views.ConfigView) -> str:
     pushed = config.pushed
     if pushed is None:
         return text
-    return f"{text}; push {pushed.number} was by {pushed.by}, {plain_text.format_time(pushed.at)}"
+    text += f"; push {pushed.number} was by {pushed.by}, {plain_text.format_time(pushed.at)}"
+    if pushed.superseded:
+        text += f"; a reload has superseded {shortened_list(list(pushed.superseded))}"
+    return text
 
 
 def _floating_address_rows(addresses: Mapping[str, views.FloatingAddressView]) -> dict[str, str]:

@@ -1,4 +1,4 @@
-"""`meshlb push`: applies one configuration on all nodes, or on none.
+"""`meshlb push`: applies one configuration on all nodes, or on none; and `meshlb history`.
 
 This module collects the configuration and the files that it names, sends them to one node's admin
 API, and prints the result. `meshlb.node.config.pushing` is the nodes' side.
@@ -34,8 +34,8 @@ from meshlb.cli.steer.rolling_upgrade import (
 )
 from meshlb.core.configuration.common_file import FILE_BYTES_MAX
 from meshlb.files.foreign_paths import open_to_read
-from meshlb.monitoring.decoded_views import decode
-from meshlb.views import PushPreviewView, PushView
+from meshlb.monitoring.decoded_views import decode, decode_each
+from meshlb.views import EarlierPushView, PushPreviewView, PushView
 lazy from meshlb.config import includes
 lazy from meshlb.config.attached_files import attachments_named_in, read_attachments
 lazy from meshlb.config.includes import parse_or_empty
@@ -85,8 +85,16 @@ NEEDS_TEXTS: Final = {
     is_flag=True,
     help="Send only FILE and its `include`: each node uses its own certificates and other files.",
 )
+@click.option(
+    "--back-to",
+    type=click.IntRange(min=1),
+    metavar="NUMBER",
+    help="Instead of FILE, apply the configuration of an earlier push; see `meshlb history`.",
+)
 @take_addresses_option
-@click.argument("file", type=click.Path(exists=True, dir_okay=False, allow_dash=True))
+@click.argument(
+    "file", required=False, type=click.Path(exists=True, dir_okay=False, allow_dash=True)
+)
 def push(
     client: AdminClient,
     *,
@@ -96,8 +104,9 @@ def push(
     upgrade: bool,
     for_upgrade: bool,
     is_alone: bool,
+    back_to: int | None,
     take_addresses: bool,
-    file: str,
+    file: str | None,
 ) -> None:
     """Apply the configuration FILE on all nodes, or on none.
 
@@ -112,31 +121,67 @@ def push(
     file with content, or in a hidden folder, only if the name ends in `.log`, `_log`, `-log`,
     `.jsonl` or `.ndjson`, or the file is below a folder `log` or `logs`.
 
-    Without --force, a push neither overwrites an edit on a node, nor brings back one of the last
-    1,024 contents that pushes have replaced. An old copy that you have also edited is not
-    recognized. With --force, edited and removed files are kept as NAME.before-push-NUMBER.
+    Without --force, a push does not overwrite an edit on a node, or replace a certificate by one
+    with none of its names. Nor does it bring back one of the last 1,024 contents that pushes have
+    replaced, unless you have edited the node's own file, and no removed credential returns. An old
+    copy that you have also edited is not recognized. With --force, edited and removed files are
+    kept as NAME.before-push-NUMBER.
+
+    --back-to restores only the main file and those that it includes. Certificates, user lists and
+    credentials stay as they are now.
 
     `-` reads FILE from standard input.
     """
     if upgrade and for_upgrade:
         raise CommandUsageError("use either --upgrade or --for-upgrade")
-    body = _request_body(client, file, without_files=is_alone)
+    if (file is None) == (back_to is None):
+        raise CommandUsageError("name either the FILE to push, or an earlier push with --back-to")
+    body = b"" if file is None else _request_body(client, file, without_files=is_alone)
 
     def send(method: str, path: str, **query: str) -> Any:
         query |= {"force": str(force).lower(), "by": _user_at_host()}
         if take_addresses:
             query["take_addresses"] = "true"
+        if back_to is not None:
+            query["back_to"] = str(back_to)
         with _printing_progress(client):
             return client.send(
                 method, path, body=body, timeout_s=PUSH_TIMEOUT_S, is_interim=False, **query
             )
 
     # Editors often leave files that only root can read, so give the local node access first.
-    with letting_node_read(client, Path(file) if file != "-" and Path(file).is_file() else None):
+    path = Path(file) if file is not None and file != "-" and Path(file).is_file() else None
+    with letting_node_read(client, path):
         if dry_run:
             _show_preview(decode(PushPreviewView, send("POST", PREVIEW_PATH)), as_json=as_json)
         else:
             _apply(client, send, as_json=as_json, upgrade=upgrade, for_upgrade=for_upgrade)
+
+
+@click.command()
+@admin_options
+def history(client: AdminClient, as_json: bool) -> None:
+    """List the last ten pushes, and what each has changed.
+
+    Secrets are left out. `meshlb push --back-to NUMBER` restores one of these configurations.
+    """
+    response = client.get("/v1/configuration/history")
+    if as_json:
+        show_json(response)
+        return
+    pushes = decode_each(EarlierPushView, response["pushes"])
+    if not pushes:
+        plain_text.print_line("nothing has been pushed yet")
+    for earlier in pushes:
+        heading = f"push {earlier.number} by {earlier.by}, {plain_text.format_time(earlier.at)}"
+        if earlier.goes_back_to:
+            heading += f", back to push {earlier.goes_back_to}"
+        plain_text.print_line(heading)
+        changes = ("its changes were not recorded",) if earlier.changes is None else earlier.changes
+        for line in changes or ("no change",):
+            plain_text.print_line(f"  {line}")
+        for name, node in earlier.superseded.items():
+            plain_text.print_line(f"  since then, a reload at {node} has superseded {name}")
 
 
 @advise_rerun_if_interrupted()

@@ -452,13 +452,19 @@ def common_names(certificate: x509.Certificate) -> list[str]:
     return [str(attribute.value) for attribute in attributes]
 
 
-def names_in(content: bytes) -> frozenset[str]:
-    """Return the names and addresses in the leaf certificate of `content`; empty without one."""
+def leaf_in(content: bytes) -> x509.Certificate | None:
+    """Return the leaf certificate in the `content` of a file; None if it has none."""
     try:
         entries = certificates_in(Path(), content)
     except ValueError:
-        return frozenset()
-    return frozenset(served_names(_sorted_chain([entry.parsed for entry in entries])[0]))
+        return None
+    return _sorted_chain([entry.parsed for entry in entries])[0]
+
+
+def names_in(content: bytes) -> frozenset[str]:
+    """Return the names and addresses in the leaf certificate of `content`; empty without one."""
+    leaf = leaf_in(content)
+    return frozenset(() if leaf is None else served_names(leaf))
 
 
 def _public_key_der(certificate_or_key: Any) -> bytes:

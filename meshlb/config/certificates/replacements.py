@@ -32,6 +32,7 @@ from meshlb.config.certificates.trust_reading import read_ca_facts
 from meshlb.config.kept_files import kept_path, tables_of
 from meshlb.config.schema import PoolTlsSettings, Settings
 from meshlb.files.memory_files import file_with
+from meshlb.text.name_lists import shortened_list
 
 _IF_INTENDED = "if that is intended, run `meshlb reload`"
 
@@ -339,6 +340,19 @@ def _loses_issuer(old_chain: Certificates, new_chain: Certificates) -> bool:
         and issuer not in old_anchors
         and certificate_advice.lacks_public_issuer(new_chain)
     )
+
+
+def why_other_site(path: Path, old_content: bytes, new_content: bytes) -> str:
+    """Return why the new content of a server's certificate is another site's; else empty."""
+    old = loading.leaf_in(old_content)
+    new = loading.leaf_in(new_content)
+    if old is None or new is None or not _loses_all_names(old, new):
+        return ""
+    if loading.is_root(old) and not loading.is_root(new):
+        return ""  # A real certificate replaces a self-signed placeholder.
+    old_names = shortened_list(sorted(loading.served_names(old)))
+    new_names = shortened_list(sorted(loading.served_names(new))) or "no name"
+    return f"{path}: expected a certificate for {old_names}, but the new one is for {new_names}"
 
 
 def _loses_all_names(old: x509.Certificate, new: x509.Certificate) -> bool:

@@ -5,9 +5,11 @@ processes get the content that the main process has read. `core.protocols.http.e
 the page for a client.
 """
 
+import hashlib
 import html
 import re
 from collections.abc import Mapping
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
@@ -83,22 +85,19 @@ def read_page(path: Path) -> ErrorPage:
         content.decode()
     except UnicodeDecodeError:
         raise ValueError(f"{path}: not valid UTF-8; save the file in that encoding") from None
+    page = partial(ErrorPage, str(path), file_digest=hashlib.sha256(content).digest())
     if suffix != RESPONSE_SUFFIX:
-        return ErrorPage(str(path), MEDIA_TYPES[suffix], content)
+        return page(MEDIA_TYPES[suffix], content)
 
     # Of a whole response, only the body and its media type are used, or the target of a redirect.
     head = _match_response_head(content)
     if head is None:
         raise ValueError(f"{path}: expected a whole HTTP response, with a status line and headers")
     if (location := _find_redirect_location(head[0])) is not None:
-        return ErrorPage(
-            str(path), HTML, _redirecting_page(location[1]), leads_to=location[1].decode()
-        )
+        return page(HTML, _redirecting_page(location[1]), leads_to=location[1].decode())
     content_type = _find_content_type(head[0])
     media_type = content_type[1].lower() if content_type is not None else TEXT
-    return ErrorPage(
-        str(path), media_type if media_type in MEDIA_TYPES.values() else TEXT, content[head.end() :]
-    )
+    return page(media_type if media_type in MEDIA_TYPES.values() else TEXT, content[head.end() :])
 
 
 def _redirecting_page(location: bytes) -> bytes:

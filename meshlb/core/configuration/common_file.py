@@ -6,17 +6,21 @@ the file out, and then the proposal is committed (`commit_push`) or aborted (`ab
 Whichever of these happens first is final, so a node that dies in the middle leaves nothing
 undecided.
 
+The committed file is the cluster's configuration, on which every node converges. A node that has
+applied it, and then reloads other files, notes that in the record (`note_superseded`). Those files
+bind no node until a push replaces them.
+
 The functions here compute the next record; `node.config` does the I/O. Times are in milliseconds
 since 1970, by the clock that all members share.
 
-Spec: protocol/spec/broadcast.md, B19 to B21.
+Spec: protocol/spec/broadcast.md, B19 to B21, and B170 to B173.
 """
 
 import hashlib
 import hmac
 import posixpath
 import zlib
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import fields, replace
 from types import MappingProxyType
 from typing import Any, Final, NamedTuple
@@ -54,7 +58,17 @@ class AttachedFile(NamedTuple):
 
     content: bytes
     since_ms: int
-    """Since when all nodes have had this content."""
+    """When a push changed this content, or last sent it with `--force`. It is only compared with
+    its value in other pushes.
+    """
+
+
+class EarlierPush(NamedTuple):
+    """A push that was in force before the last one."""
+
+    number: int
+    ident: bytes
+    digest: bytes
 
 
 class PushedFile(NamedTuple):
@@ -77,6 +91,15 @@ class PushedFile(NamedTuple):
     """The names of the attachments that the operator has not sent. They come from the previous
     push, and are only for nodes that have missed it.
     """
+    is_tracked: bool = False
+    """Whether `superseded` has been kept since the push was made; not so for a push of 0.10.0."""
+    superseded: tuple[tuple[str, NodeName], ...] = ()
+    """The (file, node) pairs that say where a reload has first replaced a file of this push.
+
+    `MAIN_FILE_LABEL` stands for the main file together with those that it includes.
+    """
+    goes_back_to: int = 0
+    """The number of the earlier push whose configuration this one restores; 0 if it does not."""
     unknown: tuple[Any, ...] = ()
     """Further fields that a later release has appended; `pack` writes them back."""
 
@@ -120,7 +143,7 @@ class PushedFile(NamedTuple):
                 f" compressed; the limits are {FILE_BYTES_MAX:,} and {PACKED_BYTES_MAX:,}"
             )
         included_contents = {name: attachments[name].content for name in included}
-        return cls(ident, packed, digest_of(content, included_contents), by, asked)
+        return cls(ident, packed, digest_of(content, included_contents), by, asked, is_tracked=True)
 
     def signed(self, secret: bytes) -> PushedFile:
         """Return a copy whose `ident` ends with a signature by `secret`."""
@@ -154,7 +177,7 @@ class PushedFile(NamedTuple):
             posixpath.normpath(name): attachment.content
             for name, attachment in self.attachments.items()
         }
-        attached = {digest_of(b"", {name: files[name]})[:16]: name for name in sorted(files)}
+        attached = {fingerprint_of(name, files[name]): name for name in sorted(files)}
         return {digest_of(self.content)[:16]: MAIN_FILE_LABEL, **attached}
 
     def changes_from(self, other: PushedFile | None) -> dict[bytes, str]:
@@ -165,6 +188,11 @@ class PushedFile(NamedTuple):
             for fingerprint, name in self.fingerprints().items()
             if fingerprint not in other_fingerprints
         }
+
+
+def fingerprint_of(name: str, content: bytes) -> bytes:
+    """Return the fingerprint by which `AgreedFile.replaced` knows an attachment."""
+    return digest_of(b"", {posixpath.normpath(name): content})[:16]
 
 
 def digest_of(content: bytes, included: Mapping[str, bytes] = MappingProxyType({})) -> bytes:
@@ -196,21 +224,30 @@ class AgreedFile:
     """The digests of the files that were in force before, the latest first."""
     replaced: tuple[bytes, ...] = ()
     """The fingerprints of the files that pushes have replaced or removed, the latest first."""
+    ancestors: tuple[EarlierPush, ...] = ()
+    """The pushes that have led to `file`, the latest first; some of 0.10.0 may be missing."""
     unknown: tuple[tuple[str, Any], ...] = ()
     """The (key, value) pairs that a later release has added; `pack` writes them back."""
 
+    @property
+    def lineage(self) -> tuple[EarlierPush, ...]:
+        """The push in force, followed by its ancestors."""
+        if self.file is None:
+            return ()
+        last = EarlierPush(self.number, self.file.ident, self.file.digest)
+        return (last, *self.ancestors)[:EARLIER_DIGESTS_MAX]
+
     def outdated_in(self, file: PushedFile) -> list[str]:
         """Return the names of the files that pushing `file` would revert to replaced content."""
-        return [
+        names = [
             name
             for fingerprint, name in file.changes_from(self.file).items()
             if fingerprint in self.replaced
         ]
-
-    def is_outdated(self, file: PushedFile) -> bool:
-        """Return whether `file`, or a part of it, was once in force, but has been replaced."""
         is_in_force = self.file is not None and self.file.digest == file.digest
-        return (file.digest in self.earlier and not is_in_force) or bool(self.outdated_in(file))
+        if not names and file.digest in self.earlier and not is_in_force:
+            return [MAIN_FILE_LABEL]  # The push only removes included files.
+        return names
 
 
 _KNOWN_FIELDS: Final = tuple(each.name for each in fields(AgreedFile) if each.name != "unknown")
@@ -236,6 +273,7 @@ def unpack(data: bytes) -> AgreedFile:
         until_ms=values["until_ms"],
         earlier=tuple(values["earlier"]),
         replaced=tuple(values.get("replaced", ())),  # Releases up to 0.4.0 drop it.
+        ancestors=tuple(EarlierPush(*row[:3]) for row in values.get("ancestors", ())),
         unknown=tuple(item for item in values.items() if item[0] not in _KNOWN_FIELDS),
     )
 
@@ -249,9 +287,14 @@ def _file_from_row(row: list[Any] | None) -> PushedFile | None:
     """Reverse `_file_to_row`: trailing fields that this release does not know go into `unknown`."""
     if row is None:
         return None
-    ident, packed, digest, by, asked, *later = row
-    carried_over = tuple(later[0]) if later else ()  # Releases up to 0.9.0 do not write it.
-    return PushedFile(ident, packed, digest, by, asked, carried_over, tuple(later[1:]))
+    # Releases up to 0.10.0 write fewer fields.
+    known_count = len(PushedFile._fields) - 1
+    file = PushedFile(*row[:known_count])
+    return file._replace(
+        carried_over=tuple(file.carried_over),
+        superseded=tuple((name, node) for name, node in file.superseded),
+        unknown=tuple(row[known_count:]),
+    )
 
 
 def propose_push(
@@ -286,7 +329,13 @@ def commit_push(agreed: AgreedFile, ident: bytes, now_ms: int) -> AgreedFile | N
     replaced = tuple(dict.fromkeys((*outgoing_files, *agreed.replaced)))[:REPLACED_MAX]
 
     return AgreedFile(
-        agreed.number + 1, file, now_ms, earlier=earlier, replaced=replaced, unknown=agreed.unknown
+        agreed.number + 1,
+        file,
+        now_ms,
+        earlier=earlier,
+        replaced=replaced,
+        ancestors=agreed.lineage,
+        unknown=agreed.unknown,
     )
 
 
@@ -297,19 +346,20 @@ def abort_push(agreed: AgreedFile, ident: bytes) -> AgreedFile:
     return replace(agreed, proposed=None, until_ms=0)
 
 
-def should_adopt_push(pushed: bytes, *, own: bytes, others: Sequence[bytes]) -> bool:
-    """Return whether a node that runs another file than the pushed one should switch to that.
+def note_superseded(
+    agreed: AgreedFile, *, ident: bytes, names: Iterable[str], node: NodeName
+) -> AgreedFile:
+    """Return the record with a note that `node` has replaced these files of the push `ident`.
 
-    Other members may have changed their files since the push, so the majority of them decides. In a
-    tie, the node keeps its file if one of them runs that file too.
-
-    Args:
-        pushed: the digest of the pushed file.
-        own: the digest of the file that this node runs.
-        others: the digests of the files now in force at the members that once applied the push.
+    The record stays as it is if another push is in force by now.
     """
-    lead = 2 * others.count(pushed) - len(others)  # Votes for the push, minus votes against.
-    return lead > 0 or (lead == 0 and own not in others)
+    file = agreed.file
+    if file is None or file.ident != ident:
+        return agreed
+    notes = dict(file.superseded)
+    for name in names:
+        notes.setdefault(name, node)
+    return replace(agreed, file=file._replace(superseded=tuple(notes.items())))
 
 
 def forget_untrusted_pushes(agreed: AgreedFile, safe_secret: bytes | None) -> AgreedFile:

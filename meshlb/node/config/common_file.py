@@ -5,23 +5,25 @@ the proposed file: it prepares a reload, and votes. The decision is stored in a 
 that is, a record on which a majority agrees. A node keeps what it has prepared until then, so that
 all nodes switch at the same time.
 
-A node that missed the decision reads that value as soon as it is back, and applies the push, unless
-the members have reloaded other files since. A file that it cannot apply changes nothing, and is
-reported.
+The record has a number, and the content of each shared file. Each node compares it with the last
+push that it has applied (`applied_push`), at its start, after a reload, and at intervals:
+
+- If it has missed the push, it applies all files that no reload has superseded. A file that it
+  cannot apply changes nothing, and is reported.
+- If it has applied the push, but runs other files now, it notes in the record that they supersede
+  the pushed ones, and tells the members (`file_reports`).
 
 After `keys rotate --stolen`, the node is in lockdown while it replaces the stolen cluster secrets,
 and refuses pushes. The last push may be the thief's, so it is unverified until
 `PushParticipant.update_agreed` has withdrawn or verified it after the lockdown.
 
-Spec: protocol/spec/broadcast.md, B19 to B21, and B121.
+Spec: protocol/spec/broadcast.md, B19 to B21, B121, and B170 to B172.
 """
 
 import enum
 import hmac
-import threading
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import asynccontextmanager, nullcontext
-from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Final, NamedTuple, Protocol
@@ -38,25 +40,26 @@ from meshlb.config import Settings
 from meshlb.config.dns_command import check_push
 from meshlb.config.drafts import DraftPath, Drafts, FileChange
 from meshlb.config.file import ConfigFile, why_not_written
-from meshlb.config.loader import load
+from meshlb.config.loader import load, read_content
+from meshlb.config.named_files import NamedFiles, read_named_files
 from meshlb.core.configuration import common_file
-from meshlb.core.configuration.common_file import AgreedFile, PushedFile
+from meshlb.core.configuration.common_file import MAIN_FILE_LABEL, AgreedFile, PushedFile
 from meshlb.core.consensus.value import OWN_KEYS, Value
-from meshlb.core.majorities import majority_of
 from meshlb.errors import ConfigError, NoMajorityError, StoreError, ValuesError
 from meshlb.files.disk_threads import in_own_thread
 from meshlb.hooks import LateBound, Notification
 from meshlb.model import NodeName
 from meshlb.net.containment import keep_running, run_once
+from meshlb.node.config.applied_push import PushRecord
 from meshlb.node.config.comparison import REDIS_PASSWORD, Digests, TableComparison
+from meshlb.node.config.file_reports import FileReports, FilesReport, OtherFile, other_files
 from meshlb.node.config.push_effects import EFFECTS, PushEffects, effects_of
 from meshlb.node.config.pushed_files import attachment_writes, missed_attachment_writes
-from meshlb.node.config.pushed_includes import edited_since, include_changes_for, is_edited_after
+from meshlb.node.config.pushed_includes import edited_since, include_changes_for
 from meshlb.node.config.reloading import COMPONENT, PartlyAppliedError, Reloader, as_config_errors
 from meshlb.node.config.stored_push import migrated_push
-from meshlb.store.files import ClusterFile
-from meshlb.wire.seal import ClusterLabel
-from meshlb.wire.topics import PayloadCodec, Topic
+from meshlb.wire.topics import Topic
+lazy from meshlb.config.certificates.replacements import why_other_site
 
 KEY: Final = OWN_KEYS + b"configuration"
 """The key of the replicated value that holds the packed `AgreedFile`."""
@@ -101,7 +104,10 @@ Nodes of all releases send this text to each other and compare it, so it must no
 """
 
 SKIPPED_MESSAGE: Final = "too few live members still run it, so this node keeps its own file"
-"""The message of a node that skips a push which it has missed."""
+"""The message of a node that has missed a push which members may have replaced without a note.
+
+Release 0.10.0 compares this text too.
+"""
 
 THREADS_MAX: Final = 4
 """How many threads pushes may hold; on a disk that hangs, each holds one."""
@@ -145,7 +151,7 @@ class RunningConfig(NamedTuple):
     """The configuration that a node runs with."""
 
     number: int = 0
-    """The number of the push that the node applied or skipped last; 0 if there was none."""
+    """The number of the push that the node applied last; 0 if there was none."""
     digest: bytes = b""
     """The digest of the file in force."""
     faults: tuple[str, ...] = ()
@@ -158,43 +164,6 @@ RUNNING_CONFIG: Final = Topic("configuration", RunningConfig, in_lockdown=True)
 TOKEN_FINGERPRINT: Final = Topic("admin-token", bytes, in_lockdown=True)
 PROPOSAL: Final = Topic("configuration-proposed", FileProposal)
 PROPOSAL_REPLY: Final = Topic("configuration-tried", ProposalReply, in_lockdown=True)
-
-_PUSH_RECORD_CODEC: Final = PayloadCodec(tuple[int, bytes])
-
-_UNVERIFIED_PREFIX: Final = b"doubted "
-"""The prefix of the saved digest while the last push is unverified: secrets were stolen, and the
-push has not been withdrawn yet.
-"""
-
-_SKIPPED_DIGEST: Final = b"skipped"
-"""The digest that is recorded for a skipped push, whose attachments the node still lacks."""
-
-
-def push_record_file(folder: Path, label: ClusterLabel) -> ClusterFile[tuple[int, bytes]]:
-    """Return the file that holds the number and digest of the last applied or skipped push."""
-    return ClusterFile(
-        folder,
-        "pushed",
-        label,
-        pack=_PUSH_RECORD_CODEC.pack,
-        unpack=_PUSH_RECORD_CODEC.unpack,
-        remedy="remove it: the node then fetches the most recently pushed configuration",
-    )
-
-
-def _load_push_record(push_record: ClusterFile[tuple[int, bytes]]) -> tuple[int, bytes] | None:
-    """Return the saved (number, digest) of the last push; None if there is no usable record.
-
-    A damaged record is no error, as the node then just fetches the pushed configuration again.
-    """
-    try:
-        return push_record.load()
-    except StoreError as error:
-        _log.warning(
-            "cannot read the record of the last push; fetching the pushed configuration again",
-            reason=str(error),
-        )
-        return None
 
 
 class RotationFollower(Protocol):
@@ -215,6 +184,7 @@ class PushParticipant:
         agreed: the last committed push and any pending proposal, as this node last read them.
         peer_configs: the configurations that other live members have reported.
         peer_token_fingerprints: the fingerprints of their admin tokens.
+        files: compares the attachments that the members run.
         tables: compares the TOML tables of all members' configurations.
         on_reply: called with a node and its reply to a proposal.
         on_effects: called before `on_reply`, with what the proposal would change at that node.
@@ -230,7 +200,7 @@ class PushParticipant:
         *,
         values: ReplicatedValues,
         reloader: Reloader,
-        push_record: ClusterFile[tuple[int, bytes]],
+        push_record: PushRecord,
         backup_folder: Path,
     ) -> None:
         """Listen to the other members in `mesh`; `run` starts to apply the pushes.
@@ -240,33 +210,30 @@ class PushParticipant:
             file: the configuration file of this node.
             values: the cluster's replicated values, one of which holds the pushed file.
             reloader: applies new settings to this node.
-            push_record: the record on disk of the push that this node applied or skipped last.
+            push_record: the record on disk of the push that this node applied last.
             backup_folder: the directory for backup copies that cannot be saved next to `file`.
         """
         self.name = mesh.name
         self.file = file
         self._values = values
         self._reloader = reloader
-        self._push_record = push_record
+        self._record = push_record
         self._backup_folder = backup_folder
         self._mesh = mesh
-        # Without a record, a note that secrets were stolen makes the last push unverified.
-        number, digest = _load_push_record(push_record) or (
-            0,
-            _UNVERIFIED_PREFIX if mesh.keys and mesh.keys.theft_note else b"",
-        )
-        self._handled_push = number, digest.removeprefix(_UNVERIFIED_PREFIX)
-        """The (number, digest) of the last push that this node has written to disk, or has skipped
-        for good; see `_SKIPPED_DIGEST`.
-        """
-        self._is_unverified = digest.startswith(_UNVERIFIED_PREFIX)
-        """Whether the last push may have been made with a stolen cluster secret."""
-        self._save_lock = threading.Lock()
+        if not push_record.load():
+            # Without a record, a note that secrets were stolen makes the last push unverified.
+            push_record.is_unverified = bool(mesh.keys and mesh.keys.theft_note)
         self._update_unverified()
         self._faults: tuple[str, ...] = ()
         """Why this node does not use the pushed file; see `RunningConfig.faults`."""
-        self._reverted_push_number = 0
-        """The number of the last push that all reporting members reverted to this node's file."""
+        self._is_only_saved = False
+        """Whether the files of a push are on disk, but have not been loaded since."""
+        self._reported = RunningConfig()
+        """The `running_config` that all members were told last."""
+        self._migrated: PushedFile | None = None
+        """The result of `migrated_push` for the last push that was read."""
+        self._compared: object = None
+        """The inputs of the last `_report_files`, so that the same work is not done again."""
         self._replies: dict[bytes, ProposalReply] = {}
         """This node's latest reply to each recent proposal, by the id of the push."""
         self._effects = PushEffects()
@@ -275,8 +242,8 @@ class PushParticipant:
         """Held while drafts exist: the new contents of files, written next to them before the
         decision.
         """
-        self._pushes_on_trial: set[bytes] = set()
-        """The ids of the pushes that this node is trying out."""
+        self._push_lock = trio.Lock()
+        """Held from reading the record until the push is applied, so that pushes stay in order."""
         self._wakeup = trio.Event()
         """The event that `wake` sets, and then replaces."""
         self._first_round_done = trio.Event()
@@ -285,6 +252,7 @@ class PushParticipant:
         self.agreed = AgreedFile()
         self.peer_configs: dict[NodeName, RunningConfig] = {}
         self.peer_token_fingerprints: dict[NodeName, bytes] = {}
+        self.files = FileReports(mesh, on_report=self._wake_if_behind)
         self.tables = TableComparison(mesh, self._own_table_digests())
         self.on_reply: Notification[NodeName, ProposalReply] = Notification()
         self.on_effects: Notification[NodeName, PushEffects] = Notification()
@@ -305,7 +273,17 @@ class PushParticipant:
     @property
     def running_config(self) -> RunningConfig:
         """The configuration that this node runs with."""
-        return RunningConfig(self._handled_push[0], self.file.digest, self._faults)
+        number = self._record.applied.number
+        if self.agreed.file is not None:
+            # The recorded number may be from another cluster, which has had more pushes.
+            number = self.agreed.number if self.is_current else min(number, self.agreed.number - 1)
+        return RunningConfig(number, self.file.digest, self._faults)
+
+    @property
+    def is_current(self) -> bool:
+        """Whether this node has applied the push in force, whatever it has reloaded since."""
+        file = self.agreed.file
+        return file is not None and file.ident in self._record.applied.idents
 
     @property
     def token_fingerprint(self) -> bytes:
@@ -335,19 +313,12 @@ class PushParticipant:
             self._nursery = None
 
     async def _follow_pushes(self) -> None:
-        """Apply each push that this node has missed; check after `wake`, and at intervals."""
+        """Converge on the record after each `wake`, and at intervals."""
         while True:
             # Take the event first, so that a `wake` during this round is not lost.
             wakeup = self._wakeup
             try:
-                agreed = await self.read_agreed()
-                if self._is_behind(agreed) and self._lacks_reports:
-                    # What the other members run decides whether the missed push still applies.
-                    await self._wait_for_reports()
-                    agreed = await self.read_agreed()
-                wait_s = READ_RETRY_S if self._is_unverified else CHECK_EVERY_S
-                if self._is_behind(agreed) and not await self._handle_missed_push(agreed):
-                    wait_s = APPLY_RETRY_S
+                wait_s = await self._converge()
                 await self.rotator.get().follow_rotations()
                 self._first_round_done.set()
             except ValuesError, StoreError:
@@ -355,6 +326,36 @@ class PushParticipant:
                 wait_s = READ_RETRY_S
             with trio.move_on_after(wait_s):
                 await wakeup.wait()
+
+    async def _converge(self) -> float:
+        """Apply a missed push, or note what has replaced it; return the time until the next check.
+
+        Raises:
+            ValuesError, StoreError: the record cannot be read now.
+        """
+        async with self._push_lock:
+            # This needs no majority, so the members learn of a reload in any case.
+            await self._report_files()
+            await self.read_agreed()
+            await self._adopt_earlier_record()
+        if self._is_behind:
+            self._broadcast_if_changed()
+            await self._wait_for_reports()
+            # A credential that is newer than the pushed one is recognised by its history.
+            await self.rotator.get().follow_rotations()
+            try:
+                async with self._push_lock:
+                    await self.read_agreed()
+                    with as_config_errors():
+                        await self._catch_up()
+            except ConfigError as error:
+                await self._report_refusal(error)
+                return APPLY_RETRY_S
+        async with self._push_lock:
+            await self._report_files()
+            self._broadcast_if_changed()
+            await self._note_superseded()
+        return READ_RETRY_S if self._record.is_unverified else CHECK_EVERY_S
 
     @property
     def _is_locked_down(self) -> bool:
@@ -369,21 +370,14 @@ class PushParticipant:
 
         def save() -> None:
             try:
-                self._save_handled_push()
+                self._record.save()
             except StoreError as error:
                 _log.error("cannot record whether the last push is trusted", reason=str(error))
 
-        is_unverified = self._is_locked_down or (self._is_unverified and not is_withdrawn)
-        if is_unverified != self._is_unverified:
-            self._is_unverified = is_unverified
+        is_unverified = self._is_locked_down or (self._record.is_unverified and not is_withdrawn)
+        if is_unverified != self._record.is_unverified:
+            self._record.is_unverified = is_unverified
             self._mesh.disk.submit("pushed", save)
-
-    def _save_handled_push(self) -> None:
-        with self._save_lock:  # A push saves in another thread.
-            number, digest = self._handled_push
-            self._push_record.save(
-                (number, _UNVERIFIED_PREFIX + digest if self._is_unverified else digest)
-            )
 
     def _refuse_in_lockdown(self) -> None:
         if self._is_locked_down:
@@ -391,9 +385,10 @@ class PushParticipant:
 
     async def wait_until_caught_up(self) -> None:
         """Delay a node's start, for a limited time, if it may have missed a push or a rotation."""
+        applied = self._record.applied
         is_behind = any(
-            other.number > self._handled_push[0] for other in self.peer_configs.values()
-        )
+            other.number > applied.number for other in self.peer_configs.values()
+        ) or not self.files.applied_by_peers() <= {*applied.idents}
         if is_behind or self.may_have_missed_rotation:
             with trio.move_on_after(CATCH_UP_S_MAX):
                 await self._first_round_done.wait()
@@ -416,7 +411,7 @@ class PushParticipant:
         """
         self._update_unverified()
         keys = self._mesh.keys
-        will_verify = self._is_unverified and not self._is_locked_down
+        will_verify = self._record.is_unverified and not self._is_locked_down
 
         def apply_step(stored: Value | None) -> tuple[Value | None, AgreedFile | None]:
             """Return (the value to store, the result for the caller)."""
@@ -424,7 +419,7 @@ class PushParticipant:
                 raise NoMajorityError("this node is cut off from the majority")
             before = AgreedFile() if stored is None else common_file.unpack(stored.data)
             trusted = before
-            if keys is not None and self._is_unverified:
+            if keys is not None and self._record.is_unverified:
                 trusted = common_file.forget_untrusted_pushes(before, keys.replacement_secret)
             after = step(trusted)
             to_store = after or trusted  # A withdrawal is stored even if `step` changes nothing.
@@ -432,7 +427,7 @@ class PushParticipant:
 
         agreed = await self._values.change(KEY, apply_step)
         self._update_unverified(is_withdrawn=will_verify)
-        if keys is not None and not self._is_unverified:
+        if keys is not None and not self._record.is_unverified:
             # The note of the theft is no longer needed once the last push is trusted.
             keys.drop_theft_note()
         return agreed
@@ -458,6 +453,7 @@ class PushParticipant:
         self._update_unverified()
         self.file.mark_applied()
         self.compare_tables()
+        self._is_only_saved = False
         self._faults = ()
         self._broadcast_running()
         self.wake()  # Whatever kept this node from applying the last push may be gone.
@@ -467,6 +463,7 @@ class PushParticipant:
     def _forget_peer(self, peer: NodeName) -> None:
         self.peer_configs.pop(peer, None)
         self.peer_token_fingerprints.pop(peer, None)
+        self.files.forget(peer)
 
     def broadcast_token(self, to: NodeName | None = None) -> None:
         """Send the fingerprint of this node's admin token to the member `to`; None: to all."""
@@ -474,14 +471,29 @@ class PushParticipant:
 
     def _broadcast_running(self, to: NodeName | None = None) -> None:
         self.broadcast_token(to)
-        self._mesh.best_effort.post(RUNNING_CONFIG, self.running_config, to=to)
+        self.files.send(to)
+        running = self.running_config
+        if to is None:
+            self._reported = running
+        self._mesh.best_effort.post(RUNNING_CONFIG, running, to=to)
         self.on_running_config.notify()
+
+    def _broadcast_if_changed(self) -> None:
+        if self.running_config != self._reported:
+            self._broadcast_running()
 
     def _receive_running(self, sender: NodeName, running: RunningConfig) -> None:
         self.peer_configs[sender] = running
         self.on_running_config.notify()
-        if running.number > self._handled_push[0]:
+        if running.number > self.running_config.number:
             self.wake()  # This node has missed a push.
+
+    def _wake_if_behind(self, report: FilesReport) -> None:
+        """Check the record if a member has applied another push, or has superseded files."""
+        noted = {} if self.agreed.file is None else dict(self.agreed.file.superseded)
+        is_other_push = report.ident and report.ident not in self._record.applied.idents
+        if is_other_push or not report.superseded_names <= noted.keys():
+            self.wake()
 
     def propose(self, ident: bytes, *, is_forced: bool, is_for_upgrade: bool) -> None:
         """Ask all live members, including this node, to try out the push `ident` and to vote.
@@ -528,16 +540,14 @@ class PushParticipant:
     async def _try_out(self, coordinator: NodeName, proposal: FileProposal) -> None:
         """Take part in a push; any error is a vote against it."""
         ident = proposal.ident
-        self._pushes_on_trial.add(ident)
         try:
-            with as_config_errors():
-                await self._vote_and_apply(coordinator, proposal)
+            async with self._push_lock:
+                with as_config_errors():
+                    await self._vote_and_apply(coordinator, proposal)
         except ConfigError as error:
             self._reply(
                 coordinator, ProposalReply(ident, FileVote.REFUSED, truncate_errors(error.faults))
             )
-        finally:
-            self._pushes_on_trial.discard(ident)
         self.wake()
 
     async def _vote_and_apply(self, coordinator: NodeName, proposal: FileProposal) -> None:
@@ -548,72 +558,88 @@ class PushParticipant:
         file = agreed.proposed
         if file is None or file.ident != ident:
             raise ConfigError(["the push was withdrawn"])
+        await self._adopt_earlier_record()
         await _in_thread(
             partial(self._refuse_to_overwrite_edits, agreed, file, is_forced=is_forced)
         )
         file_changes = await self._file_changes(agreed, file, is_forced=is_forced)
+
+        def examine(settings: Settings) -> None:
+            files = read_named_files(settings)
+            self._effects = effects_of(
+                file, self.file, self._reloader, settings, files, file_changes
+            )
+            if not is_forced:
+                _refuse_certificates_of_other_sites(self._reloader.files, files)
 
         async def vote_and_wait() -> AgreedFile | None:
             self._reply(coordinator, ProposalReply(ident, FileVote.GOOD))
             return await self._wait_for_decision(file)
 
         await self._prepare_and_apply(
-            file, file_changes, vote_and_wait, is_for_upgrade=is_for_upgrade
+            file,
+            file.content,
+            file_changes,
+            vote_and_wait,
+            examine=examine,
+            is_for_upgrade=is_for_upgrade,
         )
 
     async def _prepare_and_apply(
         self,
         file: PushedFile,
+        content: bytes,
         file_changes: Mapping[Path, FileChange],
         await_decision: Callable[[], Awaitable[AgreedFile | None]],
         *,
+        examine: Callable[[Settings], None] | None = None,
         is_for_upgrade: bool,
     ) -> None:
-        """Prepare a reload with the pushed `file`, and apply it if the push is committed.
+        """Prepare a reload for the pushed `file`, and apply it if the push is committed.
 
         Args:
+            content: the main file to use; that of the push, unless a reload has superseded it.
             file_changes: the changes on disk for the files that come with the push.
             await_decision: is awaited once all is prepared. It returns the replicated record if the
                 push is committed, and None if it is not.
+            examine: is called in a thread with the new settings, and may raise `ConfigError`.
 
         Raises:
             ConfigError: this node cannot apply the file; nothing has changed.
         """
         # A spare copy of the main file lets the next start finish the push after a crash.
-        spare_copy = (
-            await _in_thread(self.file.recovery_copy_for, file.content) if file_changes else {}
-        )
-        is_committed = False
+        spare_copy = await _in_thread(self.file.recovery_copy_for, content) if file_changes else {}
         async with self._write_drafts({**spare_copy, **file_changes}) as drafts:
 
             async def write_if_committed() -> bool:
-                nonlocal is_committed
-                if (agreed := await await_decision()) is not None:
-                    is_committed = True
-                    await self._write_or_log(agreed, drafts)
-                return is_committed
+                if (agreed := await await_decision()) is None:
+                    return False
+                await self._write_or_log(agreed, file, content, drafts)
+                self._is_only_saved = True
+                return True
 
             def load_pushed_settings() -> Settings:
                 self._refuse_in_lockdown()  # A reload that ran first may have begun a lockdown.
-                settings = self.file.load(file.content, has_drafts=bool(file_changes))
+                settings = self.file.load(content, has_drafts=bool(file_changes))
                 # A push must not change which program the node runs (`dns_command`), or what that
                 # does.
                 check_push(self._reloader.settings, settings, self.file.path, file_changes)
-                self._effects = effects_of(file, self.file, self._reloader, settings, file_changes)
+                if examine is not None:
+                    examine(settings)
                 return settings
 
-            handled_before = self._handled_push
+            applied_before = self._record.applied
             try:
                 await self._reloader.try_pushed_settings(
                     load_pushed_settings, write_if_committed, is_for_upgrade=is_for_upgrade
                 )
             except ConfigError:
-                if is_committed:
-                    # The file is written, but not in force. Make `_follow_pushes` try it again.
-                    self._handled_push = handled_before
+                # If the file is written, but not in force, make `_follow_pushes` try it again.
+                self._record.applied = applied_before
                 raise
-        if is_committed:  # The digest does not show that: an earlier push may have had this file.
-            self._report_if_upgrade_needed(file)
+        if self._is_only_saved and self._record.applied is not applied_before:
+            self._faults = (NEEDS_UPGRADE_MESSAGE,)
+            self._broadcast_running()
 
     @asynccontextmanager
     async def _write_drafts(self, file_changes: Mapping[Path, FileChange]) -> AsyncIterator[Drafts]:
@@ -655,17 +681,14 @@ class PushParticipant:
         self, agreed: AgreedFile, file: PushedFile, *, is_forced: bool
     ) -> Mapping[Path, FileChange]:
         """Return the changes on disk for the files that `file` refers to or includes."""
-        previous_attachments = {} if agreed.file is None else agreed.file.attachments
-        number = agreed.number + 1
         attachment_changes = await _in_thread(
             partial(
                 attachment_writes,
                 self.file.path,
                 file,
-                number,
-                previous_attachments=previous_attachments,
+                agreed,
+                self._record.applied.attachments,
                 is_forced=is_forced,
-                lacks_previous_push=self._lacks_last_push(agreed),
             )
         )
         include_changes = await _in_thread(
@@ -673,41 +696,12 @@ class PushParticipant:
                 include_changes_for,
                 self.file.path,
                 file,
-                number,
+                agreed.number + 1,
                 previous_push=agreed.file,
                 is_forced=is_forced,
             )
         )
-        overdue_writes = await _in_thread(self._overdue_attachment_writes, agreed, file)
-        return {**overdue_writes, **attachment_changes, **include_changes}
-
-    def _overdue_attachment_writes(
-        self, agreed: AgreedFile, file: PushedFile
-    ) -> Mapping[Path, FileChange]:
-        """Return the attachments of `file` that this node lacks because it has missed pushes.
-
-        `attachment_writes` takes their old content for a local edit, and would keep it. This
-        blocks.
-        """
-        if agreed.file is None or not self._lacks_last_push(agreed):
-            return {}
-        never_missed = tuple(name for name in file.carried_over if name in agreed.file.carried_over)
-        return missed_attachment_writes(
-            self.file.path,
-            file._replace(carried_over=never_missed),
-            agreed.number + 1,
-            has_previous_push=self._runs_push_before(agreed),
-        )
-
-    def _lacks_last_push(self, agreed: AgreedFile) -> bool:
-        """Return whether this node has missed, refused or skipped the last push."""
-        number, digest = self._handled_push
-        return number < agreed.number or digest == _SKIPPED_DIGEST
-
-    def _runs_push_before(self, agreed: AgreedFile) -> bool:
-        """Return whether this node runs the push that directly precedes the last one."""
-        # A push that the node has skipped counts as handled, but has another digest.
-        return self._handled_push[0] == agreed.number - 1 and self.file.digest in agreed.earlier[:1]
+        return {**attachment_changes, **include_changes}
 
     def _refuse_to_overwrite_edits(
         self, agreed: AgreedFile, file: PushedFile, *, is_forced: bool
@@ -730,7 +724,7 @@ class PushParticipant:
         """Return whether `digest` is that of `file`, or of the last or an earlier push."""
         digests = [push.digest for push in (agreed.file, file) if push is not None]
         # `earlier` has the digests of the files that were in force before the last push.
-        return digest in (*digests, self._handled_push[1], *agreed.earlier)
+        return digest in (*digests, self._record.applied.digest, *agreed.earlier)
 
     async def _wait_for_decision(self, file: PushedFile) -> AgreedFile | None:
         """Wait for the decision on `file`, and return the replicated record if it is committed.
@@ -761,166 +755,202 @@ class PushParticipant:
             with trio.move_on_after(DECISION_POLL_S):
                 await wakeup.wait()
 
-    # Catching up with a missed push --------------------------------------------------------
+    # Converging on the record --------------------------------------------------------------
 
-    def _is_behind(self, agreed: AgreedFile) -> bool:
-        """Return whether there is a newer push that no running trial is about to apply."""
-        file = None if self._is_locked_down else agreed.file
-        return (
-            file is not None
-            and agreed.number > self._handled_push[0]
-            and file.ident not in self._pushes_on_trial
+    @property
+    def _is_behind(self) -> bool:
+        """Whether this node has to apply the push in force."""
+        return self.agreed.file is not None and not (self.is_current or self._is_locked_down)
+
+    async def _readable(self, file: PushedFile) -> PushedFile:
+        """Return `file` without the lines of 0.10.0 that this release refuses."""
+        if self._migrated is None or self._migrated.ident != file.ident:
+            self._migrated = await _in_thread(migrated_push, file)
+        return self._migrated._replace(superseded=file.superseded)
+
+    async def _adopt_earlier_record(self) -> None:
+        """Complete the record on disk if 0.10.0 has applied the push in force at this node."""
+        agreed = self.agreed
+        applied = self._record.applied
+        if agreed.file is None or applied.idents or applied.number != agreed.number:
+            return
+        file = await self._readable(agreed.file)
+        if applied.digest in (agreed.file.digest, file.digest):
+            await _in_thread(self._record.mark_applied, agreed, file)
+
+    async def _report_files(self) -> None:
+        """Tell the members in which files this node differs from the push that it has applied."""
+        pushed = self.agreed.file
+        if pushed is None or not self.is_current or self._faults or self._is_locked_down:
+            self._compared = None
+            self.files.set_own(FilesReport())
+            return
+        inputs = pushed.ident, self.file.digest, self._reloader.files, self._reloader.settings
+        if inputs == self._compared:
+            return
+        file = await self._readable(pushed)
+        if self.file.digest != file.digest == await _in_thread(self.file.digest_on_disk):
+            return  # The files in force are older than the push, and do not supersede it.
+        others = await self._other_files(file)
+        self._compared = inputs
+        self.files.set_own(FilesReport(pushed.ident, others))
+
+    async def _other_files(self, file: PushedFile) -> tuple[OtherFile, ...]:
+        return await _in_thread(
+            partial(
+                other_files,
+                file,
+                self.file,
+                self._reloader.files,
+                self._record.applied.attachments,
+                watches_certificates=self._reloader.settings.node.watch_certificates,
+            )
         )
+
+    async def _note_superseded(self) -> None:
+        """Note in the record which files of the push a reload has replaced at this node."""
+        file = self.agreed.file
+        report = self.files.own
+        if file is None or file.ident != report.ident:
+            return
+        if names := sorted(report.superseded_names - dict(file.superseded).keys()):
+            step = partial(
+                common_file.note_superseded, ident=file.ident, names=names, node=self.name
+            )
+            self.agreed = await self.update_agreed(step) or self.agreed
+            _log.info(
+                "files of the last push are superseded by those of this node",
+                number=self.agreed.number,
+                files=names,
+            )
+            self.files.send()  # The members read the record again.
 
     @property
     def _lacks_reports(self) -> bool:
-        """Whether a live member that serves clients has not reported its configuration."""
+        """Whether a live member that serves clients has not said which files it runs."""
         live = {member.name for member in self._mesh.proxies() if member.is_live}
-        return not live <= {self.name, *self.peer_configs}
+        return any(
+            (running := self.peer_configs.get(name)) is None
+            # A member that has just started has not compared its files with the record yet.
+            or (
+                running.number >= self.agreed.number
+                and not running.faults
+                and self.files.of_peers.get(name) == FilesReport()
+            )
+            for name in live - {self.name}
+        )
 
     async def _wait_for_reports(self) -> None:
+        """Wait for the members' reports, as one may have reloaded without a majority to note it."""
         with trio.move_on_after(REPORTS_S_MAX):
             while self._lacks_reports:  # noqa: ASYNC110 - a report or a member's death ends it
                 await trio.sleep(REPORTS_POLL_S)
 
-    async def _skip_if_outdated(self, agreed: AgreedFile, file: PushedFile) -> bool:
-        """Decide whether to skip a missed push, because reloads have replaced it since.
+    def _may_be_superseded(self, pushed: PushedFile, file: PushedFile) -> bool:
+        """Return whether the main file may have been replaced without a note, which 0.10.0 omits.
 
-        The members that once applied the push decide, by the files that they run now. If none of
-        them is live, this node keeps its own file if that has changed since the push. See "A node
-        that has missed a push" in protocol/guarantees.md.
-
-        Returns:
-            True if this node keeps its file; False if it should apply the push.
+        `file` is the migrated form of `pushed`.
         """
-        is_edited_since_push = await _in_thread(is_edited_after, self.file.path, file, agreed.at_ms)
-        migrated_digest = (await _in_thread(migrated_push, file)).digest
-        if not self._is_behind(agreed):
-            return True  # A later push has arrived meanwhile.
-
-        # A member that only waits for an upgrade is counted as running the pushed file. So is one
-        # that runs it without the lines that this release refuses.
-        their_digests = [
-            file.digest
-            if report.faults == (NEEDS_UPGRADE_MESSAGE,) or report.digest == migrated_digest
-            else report.digest
-            for report in self.peer_configs.values()
-            if report.number >= agreed.number
+        runs_push = [
+            running.digest in (pushed.digest, file.digest)
+            or running.faults == (NEEDS_UPGRADE_MESSAGE,)
+            for running in self.peer_configs.values()
+            if running.number >= self.agreed.number
         ]
-        own_digest = self.file.digest
-        if {*their_digests} == {own_digest}:
-            self._reverted_push_number = agreed.number
-        runs_own_file_alone = (
-            their_digests
-            and own_digest not in their_digests
-            and self._reverted_push_number != agreed.number
-        )
-        if runs_own_file_alone and (
-            not is_edited_since_push or self._is_from_push(agreed, own_digest, None)
-        ):
-            return False  # This node runs an even older file, to which no member has gone back.
-        members_favour_push = common_file.should_adopt_push(
-            file.digest, own=own_digest, others=their_digests
-        )
-        is_push_current = members_favour_push if their_digests else not is_edited_since_push
-        if is_push_current:
-            return False
+        return not all(runs_push) or not (runs_push or pushed.is_tracked)
 
-        # Skip the push. Unless enough members run this node's file, the decision is provisional,
-        # and is made again in the next round.
-        previous_report = self.running_config
-        self._faults = (SKIPPED_MESSAGE,)
-        proxies = self._mesh.proxies()
-        most_run_own_file = their_digests.count(own_digest) >= majority_of(
-            sum(member.name != self.name for member in proxies)
-        )
-        have_all_reported = all(member.is_live for member in proxies) and not self._lacks_reports
-        if most_run_own_file or (
-            is_edited_since_push and own_digest in their_digests and have_all_reported
-        ):
-            # Record the push as handled: the members that know it is outdated may all be gone
-            # later.
-            self._handled_push = (agreed.number, _SKIPPED_DIGEST)
+    async def _catch_up(self) -> None:
+        """Apply the files of the push in force that no reload has superseded.
+
+        Raises:
+            ConfigError: this node cannot apply them.
+        """
+        agreed = self.agreed
+        if agreed.file is None or not self._is_behind:
+            return  # Another push has arrived meanwhile.
+        file = await self._readable(agreed.file)
+        superseded = self.files.superseded_at_peers(file.ident) | dict(file.superseded)
+        file = file._replace(superseded=tuple(superseded.items()))
+        keeps_main_file = MAIN_FILE_LABEL in superseded
+        is_running_it = self.file.digest == file.digest
+        if not (keeps_main_file or is_running_it) and self._may_be_superseded(agreed.file, file):
+            if self._faults != (SKIPPED_MESSAGE,):
+                _log.info(
+                    "pushed configuration skipped: too few members run it", number=agreed.number
+                )
+                self._faults = (SKIPPED_MESSAGE,)
+            return
+
+        is_confirmed = file.is_tracked or file.ident in self.files.applied_by_peers()
+        file_changes = await _in_thread(self._missed_changes, agreed, file, is_confirmed)
+        differing = {other.name for other in await self._other_files(file)}
+        if not file_changes and differing <= superseded.keys():
+            # The node already runs all that it has to, so no reload is needed.
+            if keeps_main_file:
+                await _in_thread(self._record.mark_applied, agreed, file)
+            else:
+                await self._write_or_log(agreed, file, file.content, Drafts(self.file.path, {}))
             self._faults = ()
-        if self.running_config != previous_report:
-            _log.info("pushed configuration skipped: too few members run it", number=agreed.number)
+            return
+
+        async def already_committed() -> AgreedFile:
+            return agreed
+
+        content = await _in_thread(self._main_content_for, file)
+        await self._prepare_and_apply(
+            file, content, file_changes, already_committed, is_for_upgrade=True
+        )
+
+    def _missed_changes(
+        self, agreed: AgreedFile, file: PushedFile, is_confirmed: bool
+    ) -> Mapping[Path, FileChange]:
+        """Return the changes on disk for the files that come with a missed push. This blocks."""
+        path = self.file.path
+        writes = missed_attachment_writes(
+            path, file, agreed, self._record.applied.attachments, is_confirmed=is_confirmed
+        )
+        if MAIN_FILE_LABEL in dict(file.superseded):
+            return writes
+        return {
+            **writes,
+            **include_changes_for(path, file, agreed.number, previous_push=None, is_forced=True),
+        }
+
+    def _main_content_for(self, file: PushedFile) -> bytes:
+        """Return the main file with which to apply a missed push. This blocks.
+
+        Raises:
+            ConfigError: this node cannot write that file, or has edits that are not in force.
+        """
+        if MAIN_FILE_LABEL not in dict(file.superseded):
+            if not self.file.has_content(file.content) and (fault := self.file.why_unwritable):
+                raise ConfigError([fault])
+            return file.content
+        if self.file.digest_on_disk() != self.file.digest:
+            raise ConfigError([f"{self.file.path} has edits that are not in force; reload it"])
+        return read_content(self.file.path)
+
+    async def _report_refusal(self, error: ConfigError) -> None:
+        """Log why this node cannot apply the push in force, and tell the members."""
+        faults = truncate_errors(("this node refuses it", *error.faults))
+        if faults != self._faults:
+            _log.error(
+                "keeping the previous configuration: this node cannot apply the pushed one",
+                number=self.agreed.number,
+                faults=faults,
+            )
+            self._faults = faults
             self._broadcast_running()
-            await _in_thread(self._save_handled_push)
-        return True
+        if isinstance(error, PartlyAppliedError):
+            # The applied part has called `wake`, so `_follow_pushes` would retry without a pause.
+            await trio.sleep(APPLY_RETRY_S)
 
-    async def _handle_missed_push(self, agreed: AgreedFile) -> bool:
-        """Apply or skip a push that this node has missed; return False if it cannot apply it."""
-        file = agreed.file
-        assert file is not None
-        if self.file.digest != file.digest and await self._skip_if_outdated(agreed, file):
-            return True
-
-        def is_superseded() -> bool:
-            """Return whether this node has applied a later push while this attempt has waited."""
-            return self._handled_push[0] > agreed.number
-
-        async def already_committed() -> AgreedFile | None:
-            return None if is_superseded() else agreed
-
+    async def _write_or_log(
+        self, agreed: AgreedFile, file: PushedFile, content: bytes, drafts: Drafts
+    ) -> None:
+        """Write the main file and the drafts to disk; the node uses them even if that fails."""
         try:
-            with as_config_errors():
-                file = await _in_thread(migrated_push, file)
-                agreed = replace(agreed, file=file)
-                path = self.file.path
-                number = agreed.number
-                find_include_changes = partial(
-                    include_changes_for, path, file, number, previous_push=None, is_forced=True
-                )
-                find_attachment_writes = partial(
-                    missed_attachment_writes,
-                    path,
-                    file,
-                    number,
-                    has_previous_push=self._runs_push_before(agreed),
-                )
-                file_changes = {
-                    **await _in_thread(find_attachment_writes),
-                    **await _in_thread(find_include_changes),
-                }
-                if is_superseded():
-                    return True
-                has_all_files = self.file.digest == file.digest and not file_changes
-                # The digest leaves out attachments, which may be on disk without being in force.
-                if has_all_files and self._reloader.loaded_at > agreed.at_ms / 1_000:
-                    # The node already runs all that was pushed, so no reload is needed.
-                    await self._write_or_log(agreed, Drafts(path, file_changes))
-                    self._faults = ()
-                    self._broadcast_running()
-                    return True
-                why_unwritable = await _in_thread(lambda: self.file.why_unwritable)
-                if why_unwritable and not has_all_files:
-                    raise ConfigError([why_unwritable])
-                await self._prepare_and_apply(
-                    file, file_changes, already_committed, is_for_upgrade=True
-                )
-        except ConfigError as error:
-            if is_superseded():
-                return True
-            faults = truncate_errors(("this node refuses it", *error.faults))
-            if faults != self._faults:
-                _log.error(
-                    "keeping the previous configuration: this node cannot apply the pushed one",
-                    number=agreed.number,
-                    faults=faults,
-                )
-                self._faults = faults
-                self._broadcast_running()
-            if isinstance(error, PartlyAppliedError):
-                # The applied part has called `wake`, so `_follow_pushes` would retry without a
-                # pause.
-                await trio.sleep(APPLY_RETRY_S)
-            return False
-        return True
-
-    async def _write_or_log(self, agreed: AgreedFile, drafts: Drafts) -> None:
-        """Write the file and its attachments to disk; the node uses them even if that fails."""
-        try:
-            await _in_thread(self._write_files, agreed, drafts)
+            await _in_thread(self._write_files, agreed, file, content, drafts)
         except (OSError, StoreError) as error:
             _log.error(
                 "cannot write the pushed configuration; fix the cause and run `meshlb push` again",
@@ -928,18 +958,12 @@ class PushParticipant:
                 reason=str(error),
             )
 
-    def _report_if_upgrade_needed(self, file: PushedFile) -> None:
-        """Tell the members if this node has saved `file`, but needs an upgrade to apply it."""
-        if self._handled_push[1] == file.digest != self.file.digest:
-            self._faults = (NEEDS_UPGRADE_MESSAGE,)
-            self._broadcast_running()
-
-    def _write_files(self, agreed: AgreedFile, drafts: Drafts) -> None:
-        """Write the pushed file, commit its drafts, and record the push as handled. This blocks."""
-        file = agreed.file
-        assert file is not None
+    def _write_files(
+        self, agreed: AgreedFile, file: PushedFile, content: bytes, drafts: Drafts
+    ) -> None:
+        """Write the main file, commit the drafts, and record `file` as applied. This blocks."""
         digest_on_disk = self.file.digest_on_disk()
-        has_same_content = self.file.has_content(file.content)  # Included files may still differ.
+        has_same_content = self.file.has_content(content)  # Included files may still differ.
         if not has_same_content and not self._is_from_push(agreed, digest_on_disk, None):
             backup_path = self.file.back_up(agreed.number, self._backup_folder)
             _log.warning(
@@ -951,12 +975,24 @@ class PushParticipant:
             drafts.commit()
             drafts.clean_up()  # Before the push is reported as done.
         if not has_same_content:
-            self.file.replace(file.content)
-        if digest_on_disk != file.digest:
+            self.file.replace(content)
+        if digest_on_disk != self.file.digest_on_disk():
             _log.info(
                 "wrote to disk the configuration with this serial number, pushed by this user",
                 number=agreed.number,
                 by=file.by,
             )
-        self._handled_push = agreed.number, file.digest
-        self._save_handled_push()
+        self._record.mark_applied(agreed, file)
+
+
+def _refuse_certificates_of_other_sites(old: NamedFiles, new: NamedFiles) -> None:
+    """Raise `ConfigError` if a new certificate has none of the names of the one in force."""
+    faults = [
+        f"{fault}. Push the right files; or use --force if the site has changed its name"
+        for path, file in new.items()
+        if file.server_certificate
+        and old.get(path, file).digest != file.digest
+        and (fault := why_other_site(path, old[path].server_certificate, file.server_certificate))
+    ]
+    if faults:
+        raise ConfigError(faults)

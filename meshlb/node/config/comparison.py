@@ -7,7 +7,7 @@ names the node that differs from most.
 Spec: protocol/spec/broadcast.md, B48.
 """
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Hashable, Iterable, Mapping
 from typing import Final, NamedTuple
 
 import trio
@@ -89,7 +89,6 @@ class TableComparison:
         """Map each member that differs from most to (a typical member, the differing tables).
 
         Tables that have changed within `SETTLE_S` are left out, unless they are reported already.
-        Among equally large groups the first name decides, so that all nodes name the same members.
         """
         digests_by_member = {
             name: digests for name in sorted(members) if (digests := self._digests_of(name))
@@ -110,20 +109,13 @@ class TableComparison:
         if not self._reported:
             return {}
 
-        # Group the members that have the same digests for these tables.
-        groups: dict[tuple[bytes | None, ...], list[NodeName]] = {}
-        for name, digests in digests_by_member.items():
-            groups.setdefault(tuple(map(digests.get, self._reported)), []).append(name)
-        largest_group = max(groups.values(), key=len)
-        return {
-            name: (
-                largest_group[0],
-                sorted(
-                    _differing_tables(digests_by_member[largest_group[0]], digests) & self._reported
-                ),
-            )
+        reported_digests = {
+            name: tuple(map(digests.get, self._reported))
             for name, digests in digests_by_member.items()
-            if name not in largest_group
+        }
+        return {
+            name: (typical, sorted({*self.differences_between(typical, name)} & self._reported))
+            for name, typical in outside_largest_group(reported_digests).items()
         }
 
     def _digests_of(self, member: NodeName) -> Digests:
@@ -171,6 +163,18 @@ class TableComparison:
         )
         shared = next((digests for digests in existing if digests == arriving), arriving)
         self._reports.store(sender, _MemberTables(shared))
+
+
+def outside_largest_group(values: Mapping[NodeName, Hashable]) -> dict[NodeName, NodeName]:
+    """Map each member whose value is not the most common one to a member that has that value.
+
+    Among equally large groups the first name decides, so that all nodes name the same members.
+    """
+    groups: dict[Hashable, list[NodeName]] = {}
+    for name in sorted(values):
+        groups.setdefault(values[name], []).append(name)
+    largest_group = max(groups.values(), key=len, default=[])
+    return {name: largest_group[0] for name in sorted(values) if name not in largest_group}
 
 
 def _bounded(digests: Digests) -> Digests:

@@ -12,6 +12,7 @@ from meshlb.cluster.asking import truncate_errors
 from meshlb.config import Settings
 from meshlb.config.drafts import FileChange, SetAside
 from meshlb.config.file import BACKUP_INFIX, ConfigFile
+from meshlb.config.named_files import NamedFiles
 from meshlb.core.configuration.common_file import PushedFile
 from meshlb.node.config.reloading import Reloader
 from meshlb.node.upgrade.obstacles import obstacles
@@ -53,6 +54,7 @@ def effects_of(
     config_file: ConfigFile,
     reloader: Reloader,
     new_settings: Settings,
+    new_files: NamedFiles,
     file_changes: Mapping[Path, FileChange],
 ) -> PushEffects:
     """Compare a push with the configuration in force. This reads the disk.
@@ -60,14 +62,14 @@ def effects_of(
     Args:
         config_file: this node's configuration file.
         new_settings: the settings that the push results in.
+        new_files: the files that they name.
         file_changes: the changes on disk for the files that come with the push.
     """
     old_settings = reloader.settings
-    differences = reloader.changes_to(new_settings)
-    changes = [
-        *map(str, differences),
-        *_describe_file_changes(file_changes, config_file.path.absolute().parent),
-    ]
+    differences = reloader.changes_to(new_settings, new_files)
+    writes = _describe_file_changes(file_changes, config_file.path.absolute().parent)
+    # A file that the push writes usually also differs from the one in force; list it once.
+    changes = list(dict.fromkeys((*map(str, differences), *writes)))
     if not config_file.has_content(pushed.content):
         changes.append(f"file {config_file.path.name}: replaced")
 

@@ -2,14 +2,16 @@
 
 A push gives all nodes the same configuration; its attachments are the files that come with it.
 
-Files that the push does not change stay as they are on this node, whoever wrote them. A file that
-was edited by hand since the previous push is overwritten only with `--force`, and only by a file
-that the operator has sent, not by one that is carried over from that push. A credential that
-`meshlb keys rotate` has replaced never comes back, not even with `--force`. The files are moved
-into place by `meshlb.node.config.common_file`.
+Three contents decide: the pushed one, the one on disk, and the one that the node's last applied
+push has brought. A file that no push has changed since then stays as it is, whoever wrote it, and
+so does one that a reload has superseded. A file that was edited by hand is overwritten only with
+`--force`, or when the node catches up with a push that it has missed; a copy is kept. A credential
+that `meshlb keys rotate` has replaced never comes back, not even with `--force`. The files are
+moved into place by `meshlb.node.config.common_file`.
 """
 
 import glob
+import hashlib
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from pathlib import Path
@@ -21,9 +23,11 @@ from meshlb.config.credential_files import digest_of, read_history, was_replaced
 from meshlb.config.drafts import NewFile
 from meshlb.config.file import BACKUP_INFIX, unused_backup_path
 from meshlb.config.loader import read_content
-from meshlb.core.configuration.common_file import AttachedFile, PushedFile
+from meshlb.core.configuration.common_file import AgreedFile, PushedFile, fingerprint_of
 from meshlb.errors import ConfigError
 from meshlb.files.existence import file_exists
+from meshlb.node.config.applied_push import FileVersion
+from meshlb.node.config.earlier_states import only_removes_users
 lazy from meshlb.config.certificates.loading import names_in
 
 NEW_FILE_MODE: Final = 0o640
@@ -40,10 +44,29 @@ class _DifferingFile(NamedTuple):
     path: Path
     pushed_content: bytes
     """The content in the push."""
-    since_ms: int
-    """Since when the pushes have had that content, in milliseconds since 1970."""
     local_content: bytes | None
     """The content on this node; None if the file does not exist."""
+    applied: FileVersion | None
+    """The version from the node's last applied push; None if no push has brought it the file."""
+    is_changed: bool
+    """Whether a push has changed the file since then, or has sent it with `--force`."""
+
+    @property
+    def is_as_applied(self) -> bool:
+        """Whether the local content is that from the node's last applied push."""
+        return (
+            self.applied is not None
+            and self.local_content is not None
+            and hashlib.sha256(self.local_content).digest() == self.applied.digest
+        )
+
+    def is_known_outdated(self, agreed: AgreedFile) -> bool:
+        """Return whether the local file is missing, or has content that a push has replaced."""
+        return (
+            self.local_content is None
+            or self.is_as_applied
+            or fingerprint_of(self.name, self.local_content) in agreed.replaced
+        )
 
 
 def with_current_credentials(
@@ -67,79 +90,73 @@ def with_current_credentials(
 def attachment_writes(
     config_path: Path,
     file: PushedFile,
-    number: int,
+    agreed: AgreedFile,
+    applied: Mapping[str, FileVersion],
     *,
-    previous_attachments: Mapping[str, AttachedFile],
     is_forced: bool,
-    lacks_previous_push: bool = False,
 ) -> dict[Path, NewFile]:
-    """Return the files to write for the push `file`, plus backups of content that would be lost.
+    """Return the files to write for the proposed `file`, with backups of what would be lost.
 
     Args:
         config_path: the configuration file of this node.
-        file: the pushed configuration.
-        number: the number of this push, for the names of backups.
-        previous_attachments: the attachments of the previous push.
+        agreed: the record of the pushes before this one.
+        applied: the attachments from the last push that this node has applied.
         is_forced: whether to replace files that were changed by hand since then.
-        lacks_previous_push: whether this node has not applied the previous push.
 
     Raises:
         ConfigError: lists each file that was changed by hand, or that cannot be placed here.
     """
+    previous = {} if agreed.file is None else agreed.file.attachments
     to_write: dict[Path, NewFile] = {}
-    faults = []
-    for item in _differing_attachments(config_path, file):
+    faults: list[str] = []
+    for item in _differing_attachments(config_path, file, applied):
+        previous_content = previous[item.name].content if item.name in previous else None
+        is_from_push = item.is_as_applied or item.local_content == previous_content
         if item.name in file.carried_over:
-            continue  # The local file may be newer, and lack a user who has been removed since.
-        # Three contents are compared: the pushed one, the local one, and that of the previous push.
-        previous = previous_attachments.get(item.name)
-        previous_content = None if previous is None else previous.content
-        if item.pushed_content != previous_content != item.local_content and _is_from_rotation(
-            item.path, item.local_content
-        ):
-            previous_content = None  # A rotation wrote the file, so it is not a manual edit.
-        if (
-            not is_forced
-            and item.pushed_content != previous_content
-            and (backup := _backup_with_pushed_content(item))
-        ):
-            faults.append(
-                f"{item.name} is outdated: a push has replaced this content, see {backup}. Update"
-                " your copy, or use --force to go back to it"
-            )
-        elif item.local_content is None or is_forced or item.local_content == previous_content:
-            to_write |= _writes_for(
-                item, number, skips_backup=item.local_content == previous_content
-            )
-        elif previous_content is None:
-            # No push wrote the local file. It is backed up and replaced, unless it is a certificate
-            # for names that the pushed one lacks.
-            lost = names_in(item.local_content) - names_in(item.pushed_content)
-            if lost:
-                faults.append(
-                    f"{item.path} is a certificate for {', '.join(sorted(lost))}, but the pushed"
-                    " one is not. If each node has its own certificate, name it in the"
-                    f" `own_file`; otherwise {FORCE_HINT}"
-                )
-            to_write |= _writes_for(item, number, skips_backup=False)
-        elif lacks_previous_push and previous and not _is_newer(item.path, previous.since_ms):
-            # The file differs because this node has missed a push, not because of an edit.
-            to_write |= _writes_for(item, number, skips_backup=False)
-        elif item.pushed_content != previous_content:
-            faults.append(
-                f"{item.path} was edited on that node after push {number - 1}; {FORCE_HINT}"
-            )
-        # Otherwise the push does not change this file, and the local edit stays.
+            # The file is only for a node that has missed it. A coordinator of 0.10.0 also carries
+            # over files that a tool has replaced since.
+            if not (item.is_changed and (file.is_tracked or item.is_known_outdated(agreed))):
+                continue
+        elif not is_forced:
+            if not item.is_changed and item.local_content is not None:
+                continue
+            if item.pushed_content != previous_content:
+                faults += _outdated_faults(item)
+            if not is_from_push:
+                faults += _edit_faults(item, agreed.number)
+        to_write |= _writes_for(item, agreed.number + 1, skips_backup=is_from_push)
     if faults:
         raise ConfigError(faults)
     return to_write
 
 
-def _is_from_rotation(path: Path, content: bytes | None) -> bool:
+def _outdated_faults(item: _DifferingFile) -> Iterator[str]:
+    """Yield an error if the pushed content is what an earlier push has replaced on this node."""
+    backup = _backup_with_pushed_content(item)
+    if backup and not only_removes_users(item.local_content or b"", item.pushed_content):
+        yield (
+            f"{item.name} is outdated: a push has replaced this content, see {backup}. Update"
+            " your copy, or use --force to go back to it"
+        )
+
+
+def _edit_faults(item: _DifferingFile, last_number: int) -> Iterator[str]:
+    """Yield an error if local content that no push has written must not be replaced."""
+    if item.local_content is None:
+        return
+    if item.applied is not None and not _is_from_rotation(item.path, item.local_content):
+        yield f"{item.path} was edited on that node after push {last_number}; {FORCE_HINT}"
+    elif lost := names_in(item.local_content) - names_in(item.pushed_content):
+        yield (
+            f"{item.path} is a certificate for {', '.join(sorted(lost))}, but the pushed"
+            " one is not. If each node has its own certificate, name it in the"
+            f" `own_file`; otherwise {FORCE_HINT}"
+        )
+
+
+def _is_from_rotation(path: Path, content: bytes) -> bool:
     """Return whether the last rotation of `path` has written `content`."""
-    return any(
-        digest_of(content or b"") == replacement.new for replacement in read_history(path)[-1:]
-    )
+    return any(digest_of(content) == replacement.new for replacement in read_history(path)[-1:])
 
 
 def _backup_with_pushed_content(differing: _DifferingFile) -> Path | None:
@@ -152,30 +169,39 @@ def _backup_with_pushed_content(differing: _DifferingFile) -> Path | None:
 
 
 def missed_attachment_writes(
-    config_path: Path, file: PushedFile, number: int, *, has_previous_push: bool
+    config_path: Path,
+    file: PushedFile,
+    agreed: AgreedFile,
+    applied: Mapping[str, FileVersion],
+    *,
+    is_confirmed: bool,
 ) -> dict[Path, NewFile]:
-    """Return the files to write on a node that missed the push; later manual changes are kept.
+    """Return the files to write on a node that has missed `file`, the push in force.
 
     Args:
-        has_previous_push: whether this is the only push that the node has missed.
+        is_confirmed: whether `file.superseded` is known to list all that reloads have replaced.
+            Otherwise a local file of unknown origin may be newer than the pushed one.
+
+    Raises:
+        ConfigError: a file may be newer, or cannot be placed here.
     """
     to_write: dict[Path, NewFile] = {}
-    for differing in _differing_attachments(config_path, file):
-        if has_previous_push and differing.name in file.carried_over:
-            continue  # The node has had this content, so its own is newer, whatever its date.
-        # A file that was modified after the push that brought this content is kept.
-        if differing.local_content is None or not _is_newer(differing.path, differing.since_ms):
-            to_write |= _writes_for(differing, number, skips_backup=differing.local_content is None)
+    for item in _differing_attachments(config_path, file, applied):
+        is_missing = item.local_content is None and item.name not in file.carried_over
+        if not (item.is_changed or is_missing):
+            continue
+        if not (is_confirmed or item.is_known_outdated(agreed)):
+            raise ConfigError(
+                [f"{item.path} may be newer than the file that meshlb 0.10.0 has pushed"]
+            )
+        to_write |= _writes_for(item, agreed.number, skips_backup=item.is_as_applied)
     return to_write
 
 
-def _is_newer(path: Path, since_ms: int) -> bool:
-    """Return whether the file was modified after `since_ms`."""
-    return path.stat().st_mtime > since_ms / 1_000
-
-
-def _differing_attachments(config_path: Path, file: PushedFile) -> Iterator[_DifferingFile]:
-    """Yield the attachments whose content differs from that on this node's disk.
+def _differing_attachments(
+    config_path: Path, file: PushedFile, applied: Mapping[str, FileVersion]
+) -> Iterator[_DifferingFile]:
+    """Yield the attachments whose content differs from that on disk, except superseded ones.
 
     Raises:
         ConfigError: a file is outside the configuration's folder, or cannot be read.
@@ -184,7 +210,9 @@ def _differing_attachments(config_path: Path, file: PushedFile) -> Iterator[_Dif
     included = set(
         includes.matching_names(file.attachments, includes.pushed_patterns(file.content))
     )
-    for name, (content, since_ms) in file.attachments.items():
+    superseded = dict(file.superseded)
+    for name, attached in file.attachments.items():
+        content = attached.content
         path = path_inside(name, folder)
         if path is None:
             raise ConfigError(
@@ -199,8 +227,10 @@ def _differing_attachments(config_path: Path, file: PushedFile) -> Iterator[_Dif
         if local_content is not None and was_replaced(path, content):
             continue  # The push has a credential that a rotation has replaced.
         # `pushed_includes` handles the included files.
-        if local_content != content and name not in included:
-            yield _DifferingFile(name, path, content, since_ms, local_content)
+        if local_content != content and name not in included and name not in superseded:
+            version = applied.get(name)
+            is_changed = version != FileVersion.of(attached)
+            yield _DifferingFile(name, path, content, local_content, version, is_changed)
 
 
 def _writes_for(

@@ -7,7 +7,6 @@ version. A file that the push lacks is set aside (renamed), as it would otherwis
 """
 
 import os
-from contextlib import suppress
 from pathlib import Path
 
 from meshlb.config import includes, paths
@@ -76,7 +75,12 @@ def include_changes_for(
 
     # Removal needs `--force`: the file may be another team's or tool's, which the operator lacks.
     remedy = "add it to the folder that you push; --force removes it and keeps a copy"
-    faults = [f"{folder / name} is not in the push: {remedy}" for name in not_in_push]
+    faults = [
+        f"{folder / name} is not in the push: {remedy}"
+        for name in not_in_push
+        # Going back also takes back the files that later pushes have added.
+        if not (file.goes_back_to and name in previously_pushed)
+    ]
     if previous_push is not None:  # The first push replaces files without `--force`.
         never_pushed = [name for name in replaced if name not in previously_pushed]
         faults += [
@@ -161,13 +165,3 @@ def edited_since(config_path: Path, file: PushedFile | None) -> list[Path]:
     return [*edited, *(config_path.parent / name for name in sorted(differing_names))] or [
         config_path
     ]
-
-
-def is_edited_after(config_path: Path, file: PushedFile, at_ms: int) -> bool:
-    """Return whether a file that differs from the push `file` was changed after `at_ms`."""
-    for path in edited_since(config_path, file):
-        with suppress(OSError):
-            # A removal changes the folder. Copies may keep their mtime, but never their ctime.
-            if (path if path.exists() else path.parent).stat().st_ctime > at_ms / 1_000:
-                return True
-    return False

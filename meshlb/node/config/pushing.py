@@ -7,6 +7,7 @@ replicated value, on which a majority agrees. The members' side is `meshlb.node.
 `push` runs these steps: `_validate` validates the file at this node, `_propose` stores it in the
 replicated value, `_await_prepared` waits for the votes, `_commit` or `_abort` decides, and
 `_await_applied` waits for the members to switch. `preview`, the dry run, always aborts.
+Going back is a push of a configuration from `push_history`.
 
 Files that the configuration names, such as certificates, travel with it as attachments. Dead
 members catch up when they return. Witnesses, which count towards the majority but serve no clients,
@@ -19,7 +20,7 @@ import contextlib
 import math
 import os
 import secrets
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Container, Iterable, Iterator, Mapping
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
@@ -27,16 +28,23 @@ from typing import Any, Final
 import structlog
 import trio
 
-from meshlb.cluster.asking import Waiter
+from meshlb.cluster.asking import Waiter, truncate_errors
 from meshlb.cluster.membership.member_changes import why_minority
 from meshlb.cluster.membership.tags import Tag
 from meshlb.cluster.mesh import Mesh
-from meshlb.config import includes, paths
+from meshlb.config import paths
 from meshlb.config.attached_files import attachments_named_in
 from meshlb.config.changes import OPTIONS_COPIED_TO_WITNESS
 from meshlb.config.listed_addresses import floating_addresses_in
+from meshlb.config.named_files import plain_path
+from meshlb.config.stored_files import migrated_files
 from meshlb.core.configuration import common_file
-from meshlb.core.configuration.common_file import AgreedFile, AttachedFile, PushedFile
+from meshlb.core.configuration.common_file import (
+    MAIN_FILE_LABEL,
+    AgreedFile,
+    AttachedFile,
+    PushedFile,
+)
 from meshlb.errors import AdminError, ConfigError, StoreError, ValuesError
 from meshlb.files.disk_threads import in_own_thread
 from meshlb.model import BootId, MemberState, NodeName
@@ -49,7 +57,9 @@ from meshlb.node.config.common_file import (
     PushParticipant,
 )
 from meshlb.node.config.comparison import REDIS_PASSWORD
-from meshlb.node.config.push_effects import PushEffects
+from meshlb.node.config.earlier_states import deliberate_reverts, parse_push, revived_credentials
+from meshlb.node.config.push_effects import TRUNCATION_MARK, PushEffects
+from meshlb.node.config.push_history import PUSHES_MAX, HistoryEntry, PushHistory
 from meshlb.node.config.pushed_files import with_current_credentials
 from meshlb.node.config.pushed_includes import included_in
 from meshlb.text.name_lists import shortened_list
@@ -80,6 +90,9 @@ too."""
 APPLY_S_MAX: Final = 15.0
 """How long to wait for members to apply the file; then the response lists those that have not."""
 
+HISTORY_S_MAX: Final = 3.0
+"""How long a push waits for the history to be written."""
+
 PUSH_ID_BYTES: Final = 16
 
 log = structlog.get_logger("meshlb.configuration")
@@ -103,11 +116,13 @@ class ConfigPusher:
         mesh: Mesh,
         releases: Tag,
         new_addresses: NewAddressCheck,
+        history: PushHistory,
     ) -> None:
         """Push to the other members in `mesh`; `releases` holds the release that each one runs."""
         self.participant = participant
         self._mesh = mesh
         self._releases = releases
+        self._history = history
         self.new_addresses = new_addresses
         self._replies: dict[tuple[NodeName, BootId], ProposalReply] = {}
         """The latest reply of each member. The key has the boot id, so a restarted member votes
@@ -117,6 +132,8 @@ class ConfigPusher:
         """What the current push would change at each member."""
         self._push_id = b""
         """The id of the current push; empty if there is none."""
+        self._based_on = AgreedFile()
+        """The record with which the current push has been compared."""
         self._proposal_options = {"is_forced": False, "is_for_upgrade": False}
         self._waiter = Waiter()
         """Lets a push wait for a condition, which is checked again at each reply or report of a
@@ -141,6 +158,7 @@ class ConfigPusher:
         is_forced: bool,
         is_for_upgrade: bool,
         takes_addresses: bool = False,
+        goes_back_to: int = 0,
     ) -> PushView:
         """Make all live members switch to `content`, or none.
 
@@ -153,19 +171,22 @@ class ConfigPusher:
                 former configuration until then.
             takes_addresses: add floating addresses even if other machines answer for them,
                 unless such an address is the permanent one of a member.
+            goes_back_to: the number of the push from which `earlier_files` has taken the files.
 
         Raises:
             AdminError: nothing has changed; or the outcome is unknown, if the error says so.
         """
         with self._exclusive_push(is_forced=is_forced, is_for_upgrade=is_for_upgrade):
             file, included, documents = await self._validate(
-                content, attachments, by=by, is_forced=is_forced
+                content, attachments, by=by, is_forced=is_forced, goes_back_to=goes_back_to
             )
             if conflicts := await self._address_conflicts(
                 documents, takes_addresses=takes_addresses
             ):
                 raise _refusal_error(conflicts)
 
+            # The push in force may lack its entry, if 0.10.0 has made it.
+            await self._add_to_history(self._based_on)
             previous_push = await self._propose(file, is_forced=is_forced)
             try:
                 await self._await_prepared()
@@ -180,6 +201,7 @@ class ConfigPusher:
                 number=agreed.number,
                 by=by,
             )
+            await self._add_to_history(agreed, self._changes_at_members())
 
             # For the response, list the files that the push has removed or changed.
             removed_includes = (await in_own_thread(included_in, previous_push)).keys() - included
@@ -194,6 +216,45 @@ class ConfigPusher:
             return replace(
                 view, for_witnesses=self._changes_for_witnesses(documents[0], changed_names)
             )
+
+    def _changes_at_members(self) -> tuple[str, ...]:
+        """Return each line about what the current push changes at any member, once."""
+        lines = (line for _, effects in sorted(self._effects.items()) for line in effects.changes)
+        return truncate_errors(dict.fromkeys(lines), TRUNCATION_MARK)
+
+    async def _add_to_history(
+        self, agreed: AgreedFile, changes: tuple[str, ...] | None = None
+    ) -> None:
+        """Add the push in force to the history; if that fails, the next push does it."""
+        with contextlib.suppress(ValuesError, StoreError), trio.move_on_after(HISTORY_S_MAX):
+            await self._history.add(agreed, changes)
+
+    async def history(self) -> list[HistoryEntry]:
+        """Return the last pushes, the latest first; raise `AdminError` without a majority."""
+        try:
+            return await self._history.entries(await self.participant.read_agreed())
+        except (ValuesError, StoreError) as error:
+            raise _no_majority_error(str(error)) from None
+
+    async def earlier_files(self, number: int) -> tuple[bytes, dict[str, bytes]]:
+        """Return the main file and the included files of a push, or raise `AdminError`."""
+        try:
+            files = await self._history.files_of(number, await self.participant.read_agreed())
+        except (ValuesError, StoreError) as error:
+            raise _no_majority_error(str(error)) from None
+        if files is None:
+            raise AdminError(
+                404,
+                "unknown_push",
+                f"expected one of the last {PUSHES_MAX} pushes, but found {number};"
+                " `meshlb history` lists them",
+            )
+        content, included = files
+        # Release 0.10.0 may have pushed lines that this one refuses.
+        migrated = await in_own_thread(
+            lambda: migrated_files({**included, MAIN_FILE_LABEL: content}, main=MAIN_FILE_LABEL)
+        )
+        return migrated.pop(MAIN_FILE_LABEL), migrated
 
     async def _address_conflicts(
         self, documents: Iterable[Mapping[str, Any]], *, takes_addresses: bool
@@ -210,7 +271,7 @@ class ConfigPusher:
         ]
         if addresses and (last_push := self.participant.agreed.file) is not None:
             # An address of the last push is not new, although it may still wait for an upgrade.
-            _, last_documents = await in_own_thread(_parse_push, last_push.content, {})
+            _, last_documents = await in_own_thread(parse_push, last_push.content, {})
             addresses = [
                 host for host in addresses if host not in floating_addresses_in(last_documents[0])
             ]
@@ -270,7 +331,7 @@ class ConfigPusher:
         """Return whether no live member has to write the file `name` for this push."""
         all_effects = [self._effects.get(member, PushEffects()) for member in self._live_members()]
         # A lone node may be where the file was edited, and would then have nothing to write.
-        if name == common_file.MAIN_FILE_LABEL or len(all_effects) == 1:
+        if name == MAIN_FILE_LABEL or len(all_effects) == 1:
             return False
         return not any(effects.may_write(self._relative_name(name)) for effects in all_effects)
 
@@ -287,11 +348,12 @@ class ConfigPusher:
         by: str,
         is_forced: bool,
         takes_addresses: bool = False,
+        goes_back_to: int = 0,
     ) -> PushPreviewView:
         """Have all live members try out a file as `push` does, and then withdraw it."""
         with self._exclusive_push(is_forced=is_forced, is_for_upgrade=True):
             file, _, documents = await self._validate(
-                content, attachments, by=by, is_forced=is_forced
+                content, attachments, by=by, is_forced=is_forced, goes_back_to=goes_back_to
             )
             faults = await self._address_conflicts(documents, takes_addresses=takes_addresses)
             previous_push = await self._propose(file, is_forced=is_forced)
@@ -351,7 +413,13 @@ class ConfigPusher:
         )
 
     async def _validate(
-        self, content: bytes, attached: Mapping[str, bytes], *, by: str, is_forced: bool
+        self,
+        content: bytes,
+        attached: Mapping[str, bytes],
+        *,
+        by: str,
+        is_forced: bool,
+        goes_back_to: int,
     ) -> tuple[PushedFile, list[str], list[dict[str, Any]]]:
         """Validate a push at this node, and make it the current one.
 
@@ -376,24 +444,12 @@ class ConfigPusher:
             text_of(Path("the file"), content)  # Refuses a wrong encoding.
             config_path = self.participant.file.path
             attached = await in_own_thread(with_current_credentials, config_path, attached)
-            included, documents = await in_own_thread(_parse_push, content, attached)
+            included, documents = await in_own_thread(parse_push, content, attached)
             referenced = attachments_named_in(*documents)
-            ident = secrets.token_bytes(PUSH_ID_BYTES)
-            all_attachments = await self._with_previous_attachments(
-                referenced, attached, is_forced=is_forced
+            file = await self._new_push(
+                content, attached, referenced, included, by=by, is_forced=is_forced
             )
-            file = await in_own_thread(
-                lambda: PushedFile.of(
-                    ident,
-                    content,
-                    by=by,
-                    # This is the node that coordinates the push.
-                    asked=own_name,
-                    attachments=all_attachments,
-                    included=included,
-                )
-            )
-            file = file._replace(carried_over=tuple(sorted(all_attachments.keys() - attached)))
+            file = file._replace(goes_back_to=goes_back_to)
             if secret is not None:
                 file = file.signed(secret)
             await self.participant.check(file, is_forced=is_forced)
@@ -416,16 +472,44 @@ class ConfigPusher:
         self._push_id = file.ident
         return file, included, documents
 
-    async def _with_previous_attachments(
+    async def _new_push(
+        self,
+        content: bytes,
+        attached: Mapping[str, bytes],
+        referenced: list[str],
+        included: list[str],
+        *,
+        by: str,
+        is_forced: bool,
+    ) -> PushedFile:
+        """Pack the operator's files together with what the push takes over from the last one."""
+        self._based_on = await self.participant.read_agreed()
+        attachments = self._with_previous_attachments(referenced, attached, is_forced=is_forced)
+        file = await in_own_thread(
+            lambda: PushedFile.of(
+                secrets.token_bytes(PUSH_ID_BYTES),
+                content,
+                by=by,
+                asked=self.participant.name,
+                attachments=attachments,
+                included=included,
+            )
+        )
+        return file._replace(
+            carried_over=tuple(sorted(attachments.keys() - attached)),
+            superseded=self._still_superseded(attachments, attached, is_forced=is_forced),
+        )
+
+    def _with_previous_attachments(
         self, referenced: list[str], attached: Mapping[str, bytes], *, is_forced: bool
     ) -> dict[str, AttachedFile]:
         """Return the `attached` files, plus those of the last push that are still `referenced`.
 
         Members that have missed the last push need its attachments too.
         """
-        agreed = await self.participant.read_agreed()
+        last_push = self._based_on.file
         now_ms = self.participant.now_ms()
-        previous = {} if agreed.file is None else agreed.file.attachments
+        previous = {} if last_push is None else last_push.attachments
         files = {name: AttachedFile(content, now_ms) for name, content in attached.items()}
         files |= {name: previous[name] for name in referenced if name in previous.keys() - attached}
         if is_forced:
@@ -435,6 +519,29 @@ class ConfigPusher:
             name for name in files.keys() & previous if files[name][0] == previous[name][0]
         }
         return files | {name: previous[name] for name in unchanged}
+
+    def _still_superseded(
+        self, attachments: Mapping[str, AttachedFile], sent: Container[str], *, is_forced: bool
+    ) -> tuple[tuple[str, NodeName], ...]:
+        """Return the notes on superseded attachments that a new push must keep.
+
+        A note ends when the operator sends the file: with a new content, with `--force`, or with
+        the content that this node runs. Otherwise the operator's copy is a stale one.
+        """
+        last_push = self._based_on.file
+        if last_push is None:
+            return ()
+        files = self.participant.files
+        previous = last_push.attachments
+        differing_here = files.own.superseded_names
+        notes = files.superseded_at_peers(last_push.ident) | dict(last_push.superseded)
+        return tuple(
+            (name, node)
+            for name, node in notes.items()
+            if name in attachments
+            and attachments[name] == previous.get(name)
+            and (name not in sent or (name in differing_here and not is_forced))
+        )
 
     async def _await_reports(self) -> None:
         """Wait until every live member has reported its configuration.
@@ -478,6 +585,9 @@ class ConfigPusher:
         Raises:
             AdminError: another push is under way, the file is outdated, or there is no majority.
         """
+        based_on = self._based_on
+        if not is_forced:
+            await self._refuse_if_outdated(file, based_on)
         now_ms = self.participant.now_ms()
         until_ms = now_ms + round(1_000 * (TRIAL_S_MAX + COMMIT_S_MAX))
         last_read = AgreedFile()
@@ -485,9 +595,8 @@ class ConfigPusher:
         def add_proposal(agreed: AgreedFile) -> AgreedFile | None:
             nonlocal last_read
             last_read = agreed
-            if not is_forced and agreed.is_outdated(file):
-                # Leave the record unchanged; this is reported below as "outdated".
-                return agreed
+            if agreed.number != based_on.number:
+                return None
             return common_file.propose_push(
                 agreed,
                 file,
@@ -502,26 +611,42 @@ class ConfigPusher:
             await self._abort(file)  # The proposal may have been stored all the same.
             raise _no_majority_error(str(error)) from None
         if agreed is None:
-            # Another proposal is pending.
-            assert last_read.proposed is not None
-            raise _busy_error(last_read.proposed.asked, last_read.proposed.by)
-        if agreed.proposed is None or agreed.proposed.ident != file.ident:
-            assert agreed.file is not None
-            names = agreed.outdated_in(file)
-            if set(names) - {common_file.MAIN_FILE_LABEL}:  # An attachment is outdated.
-                raise AdminError(
-                    409,
-                    "outdated",
-                    f"{', '.join(names)}: this is the file of an earlier push, which a later one"
-                    " has replaced or removed. Update your copy, or use --force to go back to it",
-                )
-            raise AdminError(
-                409,
-                "outdated",
-                f"this is the file of an earlier push; {agreed.file.by} replaced it with push"
-                f" {agreed.number}. Use --force to go back to it",
-            )
+            # Another proposal is pending, or has been committed meanwhile.
+            other = last_read.proposed or last_read.file
+            assert other is not None
+            raise _busy_error(other.asked, other.by)
         return agreed.file
+
+    async def _refuse_if_outdated(self, file: PushedFile, agreed: AgreedFile) -> None:
+        """Raise `AdminError` if `file` brings back an earlier state by mistake, or a credential."""
+        last_push = agreed.file
+        names = await in_own_thread(agreed.outdated_in, file)
+        if last_push is None or not (names or file.goes_back_to):
+            return
+        config = self.participant.file
+        # The files of a node that has missed a push are a stale copy too.
+        if file.goes_back_to or self.participant.is_current:
+            allowed = await in_own_thread(deliberate_reverts, file, last_push, config)
+            names = [name for name in names if plain_path(Path(name)) not in allowed]
+
+        if names == [MAIN_FILE_LABEL]:
+            message = (
+                f"this is the file of an earlier push; {last_push.by} replaced it with push"
+                f" {agreed.number}. Use --force to go back to it"
+            )
+        elif names:
+            message = (
+                f"{', '.join(names)}: this is the file of an earlier push, which a later one"
+                " has replaced or removed. Update your copy, or use --force to go back to it"
+            )
+        elif revived := await in_own_thread(revived_credentials, file, last_push, config):
+            message = (
+                f"this earlier configuration would accept {shortened_list(revived)} again. Use"
+                " --force if that is intended"
+            )
+        else:
+            return
+        raise AdminError(409, "outdated", message)
 
     async def _abort(self, file: PushedFile) -> None:
         """Withdraw the proposal; if that fails, members discard the file after a timeout."""
@@ -658,12 +783,17 @@ class ConfigPusher:
         """Whether this node's file is the one that the cluster shares.
 
         That is so if there was no push, if the node runs the last push, or if all members have
-        since reloaded the file that this node runs.
+        since reloaded the file that this node runs. Its attachments must be those of most members.
         """
         last_push = self.participant.agreed.file
         own_digest = self.participant.file.digest
-        if last_push is None or last_push.digest == own_digest:
+        if last_push is None:
             return True
+        differences = self.participant.files.differences(last_push.ident)
+        if any(name == self.participant.name for name, _, _ in differences):
+            return False
+        if last_push.digest == own_digest:
+            return self.participant.is_current
         return self._is_replaced(last_push) and all(
             report.digest == own_digest for report in self.participant.peer_configs.values()
         )
@@ -678,6 +808,16 @@ class ConfigPusher:
         )
 
     def differing_members(self) -> dict[NodeName, str]:
+        """Return, for each live member whose configuration or attachments differ, the reason."""
+        reasons = self._differing_configurations()
+        if (last_push := self.participant.agreed.file) is not None:
+            live = self._live_members()
+            for name, typical_member, file in self.participant.files.differences(last_push.ident):
+                if name in live:
+                    reasons.setdefault(name, f"it differs from {typical_member} in the file {file}")
+        return reasons
+
+    def _differing_configurations(self) -> dict[NodeName, str]:
         """Return, for each live member that does not use the last push, the reason as a text.
 
         If no push is in force, return the members whose TOML tables differ from those of most
@@ -716,6 +856,8 @@ class ConfigPusher:
                 reasons[name] = f"has not applied push {agreed.number} yet"
             else:
                 reasons[name] = f"its file was edited after push {agreed.number}"
+                if running.digest in agreed.earlier:
+                    reasons[name] = f"it runs the file of a push before push {agreed.number}"
                 if (
                     reference_member
                     and name in comparable
@@ -760,18 +902,11 @@ class ConfigPusher:
         matching = {
             name
             for name, report in reports.items()
-            if report.digest == agreed.file.digest and report.number >= agreed.number
+            if report.digest == agreed.file.digest
+            and report.number >= agreed.number
+            and not report.faults
         }
         return tuple(sorted(self._live_members().keys() - matching))
-
-
-def _parse_push(
-    content: bytes, attached: Mapping[str, bytes]
-) -> tuple[list[str], list[dict[str, Any]]]:
-    """Return the names of a push's included files, and all its parsed TOML, main file first."""
-    included = includes.matching_names(attached, includes.pushed_patterns(content))
-    contents = content, *(attached[name] for name in included)
-    return included, [includes.parse_or_empty(text) for text in contents]
 
 
 def _is_committed(file: PushedFile, agreed: AgreedFile) -> bool:

@@ -22,6 +22,7 @@ import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Mapping
 from contextlib import asynccontextmanager, contextmanager, suppress
 from pathlib import Path
+from typing import NamedTuple
 
 import structlog
 import trio
@@ -36,6 +37,7 @@ from meshlb.config.certificates.trust import TrustFact
 from meshlb.config.changes import Difference, differences
 from meshlb.config.credential_files import REVOKED_FILE, pack_revoked, saved_revoked, why_refused
 from meshlb.config.kept_files import with_contents, with_snapshots_if_needed
+from meshlb.config.named_files import NamedFiles, plain_path, read_named_files, replaced_files
 from meshlb.errors import ConfigError, ListenError, StoreError, ValuesError
 from meshlb.files.disk_threads import in_own_thread
 from meshlb.hooks import Notification
@@ -102,12 +104,24 @@ class ReloadFailure:
     """The failure before this one, which is reported again once `apply_file_contents` succeeds."""
 
 
+class _Reading(NamedTuple):
+    """Settings that have been loaded, with all that is read together with them."""
+
+    settings: Settings
+    cluster_options: ClusterOptions | None
+    credentials: NodeSecrets
+    files: NamedFiles
+    changes: tuple[Difference, ...]
+    """The differences from the settings and files in force."""
+
+
 class Reloader(SicknessPolicy):
     """Applies configurations to a running node.
 
     Attributes:
         credentials: the secrets for the admin API and for Redis clients that are in force.
         settings: the settings in force.
+        files: the contents in force of the files that they name, such as certificates.
         certificate_dates: when the certificates in use expire.
         loaded_at: when the settings were applied, in seconds of the wall clock.
         last_failure: the latest failure; None once a reload has succeeded.
@@ -125,6 +139,7 @@ class Reloader(SicknessPolicy):
         load: Callable[[], Settings],
         settings: Settings,
         *,
+        folder: Path,
         mesh: Mesh,
         serving: Serving,
         overrides: AppliedOverrides,
@@ -138,6 +153,7 @@ class Reloader(SicknessPolicy):
         Args:
             load: reads and checks the file; it may block, and raises `ConfigError`.
             settings: the settings with which the node was started.
+            folder: the folder of the configuration file.
             mesh: the mesh of this node.
             serving: the part of this node that serves clients.
             overrides: applies the states, weights and splits that operators have set by commands.
@@ -159,6 +175,7 @@ class Reloader(SicknessPolicy):
         for file in self.credentials.revoked_files:
             log.error("revoked credential refused", credential=file.label, reason=why_refused(file))
         self._load = load
+        self._folder = folder
         self._mesh = mesh
         self._serving = serving
         self._overrides = overrides
@@ -170,6 +187,7 @@ class Reloader(SicknessPolicy):
         """Whether a failed commit has left the data plane with a mix of old and new settings."""
         self._node_started = trio.Event()
         self.settings = settings
+        self.files = read_named_files(settings)
         self._site_lifetimes = site_lifetimes
         self.certificate_dates = CertificateDates(settings, site_lifetimes)
         self.loaded_at = time.time()
@@ -299,13 +317,16 @@ class Reloader(SicknessPolicy):
             plane = self._serving.plane
             if self.settings is not base_settings or plane.draining:
                 return False
-            settings, cluster, credentials, _ = await in_own_thread(self._read, load)
-            change = await plane.prepare(self._add_sites(settings), check_writable=False)
+            reading = await in_own_thread(self._read, load)
+            change = await plane.prepare(self._add_sites(reading.settings), check_writable=False)
             if self._serving.handover.is_paused:  # A hot upgrade is under way.
                 change.close()
                 return False
             await self._commit_or_undo(change)
-            self._publish_settings(settings, cluster, credentials)
+            # Other files may have been edited, and wait for the next reload.
+            applied = {plain_path(path) for path in contents} & reading.files.keys()
+            files = {**self.files, **{path: reading.files[path] for path in applied}}
+            self._publish_settings(reading._replace(files=files))
             with Contained(COMPONENT):
                 await self._serving.wait_for_workers()
                 await self._read_certificate_dates()
@@ -391,7 +412,8 @@ class Reloader(SicknessPolicy):
         is_for_upgrade: bool = False,
     ) -> tuple[Difference, ...]:
         """Read, check, prepare and apply settings; return the differences that were applied."""
-        settings, cluster_options, credentials, changes = await in_own_thread(self._read, load)
+        reading = await in_own_thread(self._read, load)
+        settings, cluster_options, _, _, changes = reading
 
         # Some changes need a new process. A push for an upgrade may have them, but is then only
         # checked here, not applied. Even such a push cannot change what identifies this node, or
@@ -429,7 +451,7 @@ class Reloader(SicknessPolicy):
         # No other task runs until all changes are made.
         override_warnings = await self._commit_or_undo(change)
         self.warnings = (*override_warnings, *dropped_cookie_prefixes(self.settings, settings))
-        self._publish_settings(settings, cluster_options, credentials, self.on_change.notify)
+        self._publish_settings(reading, self.on_change.notify)
         self.loaded_at = time.time()
         self.last_failure = None
         self.succeeded += 1
@@ -450,13 +472,7 @@ class Reloader(SicknessPolicy):
         await in_own_thread(log_setting_warnings, settings)
         await self._read_certificate_dates()
 
-    def _publish_settings(
-        self,
-        settings: Settings,
-        cluster_options: ClusterOptions | None,
-        credentials: NodeSecrets,
-        *callbacks: Callable[[Settings], None],
-    ) -> None:
+    def _publish_settings(self, reading: _Reading, *callbacks: Callable[[Settings], None]) -> None:
         """Give the settings to the rest of the node, even if one part fails to take them.
 
         This is never undone, as that could bring back a revoked secret.
@@ -469,16 +485,17 @@ class Reloader(SicknessPolicy):
         """
         # This context reports an exception in its block as a bug, and carries on.
         contain_bugs = Contained(COMPONENT)
-        if cluster_options is not None:
+        if reading.cluster_options is not None:
             with contain_bugs:
-                self._mesh.reconfigure(cluster_options)
-        self.settings = settings
-        self.credentials = credentials
+                self._mesh.reconfigure(reading.cluster_options)
+        self.settings = reading.settings
+        self.credentials = reading.credentials
+        self.files = reading.files
         with contain_bugs:
             self._save_revoked()
         for callback in self.on_credentials.notify, *callbacks:
             with contain_bugs:
-                callback(settings)
+                callback(reading.settings)
 
         if self.last_failure is not None and self.last_failure.is_from_file_update:
             self.last_failure = self.last_failure.previous
@@ -523,16 +540,10 @@ class Reloader(SicknessPolicy):
         if self._serving.handover.is_paused:
             raise ConfigError(["another process is about to take over; reload after the upgrade"])
 
-    def _read(
-        self, load: Callable[[], Settings]
-    ) -> tuple[Settings, ClusterOptions | None, NodeSecrets, tuple[Difference, ...]]:
+    def _read(self, load: Callable[[], Settings]) -> _Reading:
         """Load the settings, and compare them with those in force.
 
         This runs in a thread, as it takes a while with thousands of backends.
-
-        Returns:
-            (the settings, the cluster's options if there is a cluster, the credentials, the
-            differences from the settings in force).
         """
         # Keep the contents of named files in memory if one of them may be replaced without a
         # reload.
@@ -552,10 +563,11 @@ class Reloader(SicknessPolicy):
         ]
         if newly_refused:
             raise ConfigError([why_refused(file) for file in newly_refused])
-        return settings, options, credentials, self.changes_to(settings)
+        files = read_named_files(settings)
+        return _Reading(settings, options, credentials, files, self.changes_to(settings, files))
 
-    def changes_to(self, settings: Settings) -> tuple[Difference, ...]:
-        """Compare `settings` with those in force."""
+    def changes_to(self, settings: Settings, files: NamedFiles) -> tuple[Difference, ...]:
+        """Compare `settings`, and the `files` that they name, with those in force."""
         before = self.settings
         keys = self._mesh.keys
         cluster = settings.cluster
@@ -563,7 +575,7 @@ class Reloader(SicknessPolicy):
             # The file lists the secrets that the keyring already has, so they are no change.
             with_same_secrets = before.cluster.model_copy(update={"secrets": cluster.secrets})
             before = before.model_copy(update={"cluster": with_same_secrets})
-        return differences(before, settings)
+        return *differences(before, settings), *replaced_files(self.files, files, self._folder)
 
 
 def _for_full_reload(settings: Settings) -> Settings:

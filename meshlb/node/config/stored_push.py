@@ -13,6 +13,8 @@ def migrated_push(file: PushedFile) -> PushedFile:
 
     The result is only for this node's disk; the replicated record stays as it is.
     """
+    if file.is_tracked:
+        return file
     attachments = file.attachments
     before = {_MAIN: file.content} | {
         name: attached.content for name, attached in attachments.items()
@@ -30,4 +32,4 @@ def migrated_push(file: PushedFile) -> PushedFile:
         attachments=attachments,
         included=included,
     )
-    return migrated._replace(carried_over=file.carried_over)
+    return file._replace(packed=migrated.packed, digest=migrated.digest)

@@ -17,7 +17,7 @@ from meshlb.store.files import (
     standalone_secret,
 )
 from meshlb.wire.seal import cluster_label
-lazy from meshlb.node.config.common_file import push_record_file
+lazy from meshlb.node.config.applied_push import push_details_file, push_record_file
 
 
 def set_damaged_files_aside(data_dir: Path, cluster: str | None) -> None:
@@ -44,7 +44,8 @@ def _loaders(data_dir: Path, cluster: str | None) -> Iterator[Callable[[], objec
         return
     yield keyring_file(data_dir, label).load
     yield members_file(data_dir, label).load
-    # This file records the last configuration that was pushed to all nodes. A witness has no such
-    # file, and so avoids the import.
+    # These files record the last configuration that was pushed to all nodes. A witness has none of
+    # them, and so avoids the import.
     if (data_dir / "pushed").exists():
         yield push_record_file(data_dir, label).load
+        yield push_details_file(data_dir, label).load

@@ -170,5 +170,6 @@ def test_nodes_respond_as_the_document_says(mesh: Mesh) -> None:
     pushed = {"configuration": file, "files": {}}
     api.ask("post", "/v1/configuration/preview", pushed, force="true")
     api.ask("put", "/v1/configuration", pushed, force="true")
+    assert api.ask("get", "/v1/configuration/history")["pushes"]
     api.ask("post", "/v1/retire", error="last_node")
     assert api.ask("get", "/v1/status")["config"]["pushed"]

@@ -47,6 +47,7 @@ backend = [{{ name = "n1", address = "{s1}" }}]
 
 READS_ONLY = {
     *("invite", "options", "check", "status", "members", "pools", "pins", "explain", "heals"),
+    "history",
     *("events", "top", "keys list", "doctor", "help", "version"),
     *("demo", "proxy"),  # These leave nothing behind.
 }

@@ -156,6 +156,21 @@ def test_a_change_by_hand_is_named_everywhere_and_not_lost(cluster: PushedCluste
     wait_until(lambda: differing(first) == {}, "all are alike")
 
 
+def test_the_history_lists_the_changes_and_leads_back(cluster: PushedCluster) -> None:
+    first, second, _ = cluster.nodes
+    assert meshlb(first, "history").stdout == "nothing has been pushed yet\n"
+    for backends in ("s1", "s2"), ("s1", "s3"):
+        assert cluster.push(cluster.text(*backends)).returncode == 0
+    assert "  pool.app.backend.s2: removed\n" in meshlb(second, "history").stdout
+    assert "backend.s3: removed" in meshlb(second, "push", "--back-to", "1", "--dry-run").stdout
+    assert "one of the last 10 pushes" in meshlb(second, "push", "--back-to", "9").stderr
+    assert meshlb(second, "push").returncode == 2
+
+    assert meshlb(second, "push", "--back-to", "1").stdout.startswith("push 3: applied by")
+    assert cluster.all_have_backends("s1", "s2")
+    assert ", back to push 1\n" in meshlb(first, "history").stdout
+
+
 def test_settings_that_need_an_upgrade_wait_for_it(cluster: PushedCluster) -> None:
     first, _, third = cluster.nodes
     later = cluster.text("s1").replace("[node]", '[node]\nflush = "second"')

@@ -41,7 +41,7 @@ def test_every_route_is_declared_once_with_the_role_of_its_row() -> None:
 
 def test_no_other_route_is_open_to_a_lesser_role() -> None:
     """The table is generated, so it would follow a mistake. These are the last words of paths."""
-    read = """events explain findings heals impact keys listeners members metrics mutes pins
+    read = """events explain findings heals history impact keys listeners members metrics mutes pins
         pools rebalance remainder results rollout routes splits status traffic"""
     steer = "move pins probe rebalance rollout state test weight {split} {target}"
     for role, words in (("read", read), ("steer", steer)):

@@ -17,7 +17,7 @@ from meshlb.core.consensus.value import Value
 from meshlb.errors import StoreError
 from meshlb.kubernetes.saved_copy import SavedCopy
 from meshlb.model import ClusterSecret, NodeName
-from meshlb.node.config.common_file import push_record_file
+from meshlb.node.config.applied_push import PushRecord
 from meshlb.node.disk.damaged_files import set_damaged_files_aside
 from meshlb.store.damaged_files import set_file_aside, unused_suffix
 from meshlb.store.directory import OnUnusable, open_pins
@@ -58,7 +58,7 @@ def sound(tmp_path_factory: pytest.TempPathFactory) -> Path:
     keys.remove(key_id_of(OLD), members=[], force=False)
     overrides_file(folder, SHOP).save([])
     members_file(folder, SHOP).save([])
-    push_record_file(folder, SHOP).save((1, b"digest"))
+    PushRecord(folder, SHOP).save()
     kept = KeptValues(folder / "certificates", KEYRING)
     trio.run(kept.change, b"site", lambda _: (Value(b"certificate" * 20), None))
     store = open_values(folder, OWNER, KEYRING, on_unusable="stop", is_durable=True)
@@ -161,7 +161,7 @@ WRITERS = {
     "cluster/addresses/site_reports.py": 1,
     "cluster/backends/overrides.py": 1,
     "kubernetes/saved_copy.py": 2,
-    "node/config/common_file.py": 1,
+    "node/config/applied_push.py": 2,
     "store/files.py": 6,
     "store/integrity.py": 3,
     "store/state_folders.py": 1,  # Only a state folder has `origin`, which each start rewrites.

@@ -39,6 +39,8 @@ class ErrorPage:
     """The content in UTF-8."""
     leads_to: str = ""
     """The URL to which the page immediately redirects browsers, if any."""
+    file_digest: bytes = b""
+    """The SHA-256 of the whole file."""
 
     def __str__(self) -> str:
         return self.path

@@ -93,6 +93,7 @@ class ReloadedNode:
         self.reloader = Reloader(
             self._load,
             settings,
+            folder=folder,
             mesh=self.mesh,
             serving=serving,
             overrides=self.applied,

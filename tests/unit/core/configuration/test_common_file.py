@@ -57,12 +57,12 @@ def test_another_file_has_to_wait_while_the_first_one_is_on_trial():
         assert common_file.commit_push(later, b"b", 5).file.ident == b"b"
 
 
-def test_the_current_file_may_be_pushed_again_and_an_earlier_one_is_outdated():
+def test_the_current_file_may_be_pushed_again_and_an_earlier_one_outdated_in():
     agreed = AgreedFile()
     for content in (b"old", b"new", b"new", b"new"):
-        assert not agreed.is_outdated(file(b"a", content))
+        assert not agreed.outdated_in(file(b"a", content))
         agreed = common_file.commit_push(proposed(agreed, file(b"a", content)), b"a", 0)
-    assert agreed.is_outdated(file(b"a", b"old"))
+    assert agreed.outdated_in(file(b"a", b"old"))
 
 
 def test_a_proposal_that_is_made_again_is_the_same():
@@ -120,7 +120,7 @@ def test_the_fields_of_a_later_release_outlast_a_push_but_not_a_theft():
     value["proposed"].append(["trailing"])
     agreed = common_file.commit_push(common_file.unpack(msgpack.packb(value)), b"a", 5)
     after = msgpack.unpackb(common_file.pack(agreed))
-    assert (after.keys(), after["made-up"], after["file"][6:]) == (value.keys(), 1, [["trailing"]])
+    assert (after.keys(), after["made-up"], after["file"][9:]) == (value.keys(), 1, [["trailing"]])
     assert b"made-up" not in common_file.pack(common_file.forget_untrusted_pushes(agreed, None))
 
 
@@ -129,4 +129,22 @@ def test_a_push_of_an_earlier_release_carries_nothing_over():
     value = msgpack.unpackb(common_file.pack(proposed(AgreedFile(), pushed)))
     assert common_file.unpack(msgpack.packb(value)).proposed == pushed
     del value["proposed"][5:]
-    assert common_file.unpack(msgpack.packb(value)).proposed == file(b"a")
+    assert common_file.unpack(msgpack.packb(value)).proposed == file(b"a")._replace(
+        is_tracked=False
+    )
+
+
+def test_a_note_on_superseded_files_names_the_first_node_and_ends_with_its_push():
+    agreed = common_file.commit_push(proposed(AgreedFile(), file(b"a")), b"a", 5)
+    for node, names in (("lb-1", ["users"]), ("lb-2", ["users", "key"])):
+        agreed = common_file.note_superseded(agreed, ident=b"a", names=names, node=node)
+    assert agreed.file.superseded == (("users", "lb-1"), ("key", "lb-2"))
+    assert common_file.unpack(common_file.pack(agreed)) == agreed
+
+    later = common_file.commit_push(proposed(agreed, file(b"b")), b"b", 6)
+    assert common_file.note_superseded(later, ident=b"a", names=["cert"], node="lb-1") == later
+    assert later.file.superseded == ()
+    assert [push.ident for push in common_file.unpack(common_file.pack(later)).lineage] == [
+        b"b",
+        b"a",
+    ]

@@ -1,6 +1,6 @@
 """Three members in one process that push files to each other."""
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
@@ -13,6 +13,7 @@ from trio.testing import MockClock
 from meshlb.config import Settings
 from meshlb.config.changes import differences
 from meshlb.config.file import ConfigFile
+from meshlb.config.named_files import read_named_files, replaced_files
 from meshlb.core.configuration.common_file import AgreedFile, digest_of, unpack
 from meshlb.core.consensus.value import Change, Value
 from meshlb.core.membership.members import Member as ClusterMember
@@ -20,7 +21,10 @@ from meshlb.errors import ConfigError
 from meshlb.model import MemberState, NodeName
 from meshlb.node.addresses.new_addresses import NewAddressCheck
 from meshlb.node.config import common_file
-from meshlb.node.config.common_file import PushParticipant, push_record_file
+from meshlb.node.config.applied_push import PushRecord
+from meshlb.node.config.common_file import PushParticipant
+from meshlb.node.config.file_reports import FILES_REPORT
+from meshlb.node.config.push_history import PushHistory
 from meshlb.node.config.pushing import ConfigPusher
 from meshlb.store.disk_queue import DiskQueue
 from meshlb.views import PushView
@@ -34,6 +38,10 @@ from tests.unit.config.samples import MINIMAL
 NAMES = [NodeName(f"lb-{number}") for number in (1, 2, 3)]
 NEW_FILE = MINIMAL.replace("s1", "s2").encode()
 LABEL = cluster_label("shop")
+WITH_USERS = MINIMAL.replace(
+    'pool = "app"', 'routes = [{ pool = "app", users_file = "lists/users" }]', 1
+).encode()
+ALI, BEA = (f"{name}:{{SHA}}qUqP5cyxm6YcTAhz05Hph5gvu9M=\n".encode() for name in ("ali", "bea"))
 
 
 class Member:
@@ -41,16 +49,21 @@ class Member:
 
     def __init__(self, name: NodeName, cluster: Cluster, folder: Path, keys: Any = None) -> None:
         folder.mkdir(exist_ok=True)
-        (folder / "node.toml").write_text(MINIMAL)
+        if not (folder / "node.toml").exists():
+            (folder / "node.toml").write_text(MINIMAL)
         self.name, self.cluster = name, cluster
         self.file = ConfigFile(folder / "node.toml")
         self.settings = self.file.load()
         self.file.mark_applied()
-        self.loaded_at = 0.0
+        self.files = read_named_files(self.settings)
+        self.reload_count = 0
         self.is_cut_off = self.is_deaf = False
         self.credentials = SimpleNamespace(admin_token="first")
         self.keys, self.disk = keys, DiskQueue()
-        self.changes_to = lambda new: differences(self.settings, new)
+        self.changes_to = lambda new, files: (
+            *differences(self.settings, new),
+            *replaced_files(self.files, files, folder),
+        )
         self.refusal: list[str] = []
         self.best_effort = self.broadcasts = self
         self.handlers: dict[Topic[Any], Callable[[NodeName, Any], None]] = {}
@@ -62,13 +75,13 @@ class Member:
             self.file,
             values=self,  # type: ignore[arg-type]  # likewise
             reloader=self,
-            push_record=push_record_file(folder, LABEL),
+            push_record=PushRecord(folder, LABEL),
             backup_folder=folder,
         )
         self.common.rotator.bind(NO_ROTATIONS)
         programs = SimpleNamespace(of={NodeName("lb-3"): "0.10.0"}.get)
         new_addresses = NewAddressCheck(self, ())  # type: ignore[arg-type]  # likewise
-        self.pushing = ConfigPusher(self.common, self, programs, new_addresses)  # type: ignore[arg-type]  # likewise
+        self.pushing = ConfigPusher(self.common, self, programs, new_addresses, PushHistory(self))  # type: ignore[arg-type]  # likewise
 
     # These methods stand in for the mesh, the replicated values and the reloader.
 
@@ -81,7 +94,10 @@ class Member:
 
     async def change(self, key: bytes, change: Change[Any]) -> Any:
         await trio.lowlevel.checkpoint()
-        self.cluster.value, answer = change(self.cluster.value)
+        if key == common_file.KEY:
+            self.cluster.value, answer = change(self.cluster.value)
+        else:
+            self.cluster.history[key], answer = change(self.cluster.history.get(key))
         return answer
 
     async def try_pushed_settings(
@@ -93,10 +109,22 @@ class Member:
     ) -> None:
         if self.refusal:
             raise ConfigError(self.refusal)
-        load()
+        settings = load()
         if await should_apply():
-            self.loaded_at = trio.current_time()
-            self.common.on_file_changed()
+            self._apply(settings)
+
+    def _apply(self, settings: Settings) -> None:
+        self.settings = settings
+        self.files = read_named_files(settings)
+        self.reload_count += 1
+        self.common.on_file_changed()
+
+    def reload(self, files: Mapping[str, bytes]) -> None:
+        """Write `files` and apply them, as a configuration tool does."""
+        for name, content in files.items():
+            (self.file.path.parent / name).parent.mkdir(exist_ok=True)
+            (self.file.path.parent / name).write_bytes(content)
+        self._apply(self.file.load())
 
     def proxies(self) -> list[ClusterMember]:
         states = dict.fromkeys(NAMES, MemberState.DEAD)
@@ -146,7 +174,7 @@ class Cluster:
     def __init__(self, folder: Path) -> None:
         self.live = [*NAMES]
         self.value: Value | None = None
-        """The members whose release is too old to accept a push."""
+        self.history: dict[bytes, Value | None] = {}
         self.members: dict[NodeName, Member] = {}
         for name in NAMES:
             self.members[name] = Member(name, self, folder / name)
@@ -163,6 +191,7 @@ class Cluster:
         for member in self.members.values():
             if member is not new:
                 new.hear(member.name, common_file.RUNNING_CONFIG, member.common.running_config)
+                new.hear(member.name, FILES_REPORT, member.common.files.own)
 
     def all_use(self, content: bytes, *but: NodeName) -> bool:
         """Return whether each member not in `but` has `content` on disk and in force."""
@@ -170,6 +199,29 @@ class Cluster:
         return all(
             each.file.digest == each.file.digest_on_disk() == digest_of(content) for each in members
         )
+
+
+def users_at(cluster: Cluster) -> list[bytes | None]:
+    """What each member has as its list of users."""
+    places = [each.file.path.parent / "lists/users" for each in cluster.members.values()]
+    return [place.read_bytes() if place.exists() else None for place in places]
+
+
+async def cut_off_with_two_users(cluster: Cluster) -> Member:
+    """Push a list with two users, then cut off the last member, and return that member."""
+    first, _, away = cluster.members.values()
+    await first.push(WITH_USERS, attachments={"lists/users": ALI + BEA})
+    await trio.sleep(2)
+    cluster.live.remove(away.name)
+    away.is_deaf = away.is_cut_off = True
+    return away
+
+
+async def reconnect(cluster: Cluster, away: Member) -> None:
+    away.is_deaf = away.is_cut_off = False
+    cluster.live.append(away.name)
+    cluster.greet(away)
+    await trio.sleep(common_file.CHECK_EVERY_S + 1)
 
 
 async def go_on(clock: MockClock) -> None:

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from meshlb.core.configuration.common_file import AttachedFile, PushedFile
+from meshlb.core.configuration.common_file import AgreedFile, AttachedFile, PushedFile
 from meshlb.errors import ConfigError
 from meshlb.model import NodeName
 from meshlb.node.config.pushed_files import attachment_writes
@@ -29,9 +29,7 @@ def test_a_first_push_replaces_an_older_certificate_and_keeps_a_copy(
     place = config.with_name("pem")
     place.write_bytes(old)
     place.chmod(0o600)
-    written = attachment_writes(
-        config, pushed(pem=new), 1, previous_attachments={}, is_forced=False
-    )
+    written = attachment_writes(config, pushed(pem=new), AgreedFile(), {}, is_forced=False)
     assert {path.name: (each.content, each.mode) for path, each in written.items()} == {
         "pem": (new, 0o600),
         "pem.before-push-1": (old, 0o600),
@@ -44,19 +42,13 @@ def test_a_node_keeps_a_certificate_of_its_own_unless_told_otherwise(
     own, site = (Authority(tmp_path).sign(name).cert.read_bytes() for name in ("lb-2", "shop"))
     config.with_name("pem").write_bytes(own)
     with pytest.raises(ConfigError, match="is a certificate for lb-2, but the pushed one is not"):
-        attachment_writes(config, pushed(pem=site), 1, previous_attachments={}, is_forced=False)
-    assert (
-        len(attachment_writes(config, pushed(pem=site), 1, previous_attachments={}, is_forced=True))
-        == 2
-    )
+        attachment_writes(config, pushed(pem=site), AgreedFile(), {}, is_forced=False)
+    assert len(attachment_writes(config, pushed(pem=site), AgreedFile(), {}, is_forced=True)) == 2
 
 
 def test_an_identical_file_is_not_rewritten(config: Path) -> None:
     config.with_name("users").write_bytes(b"ali")
-    assert (
-        attachment_writes(config, pushed(users=b"ali"), 1, previous_attachments={}, is_forced=True)
-        == {}
-    )
+    assert attachment_writes(config, pushed(users=b"ali"), AgreedFile(), {}, is_forced=True) == {}
 
 
 @pytest.mark.parametrize("name", ["../outside", "lists/../../outside"])
@@ -64,6 +56,4 @@ def test_a_push_brings_no_file_outside_the_folder_of_the_configuration(
     config: Path, name: str
 ) -> None:
     with pytest.raises(ConfigError, match="only to that folder or below"):
-        attachment_writes(
-            config, pushed(**{name: b"a"}), 1, previous_attachments={}, is_forced=True
-        )
+        attachment_writes(config, pushed(**{name: b"a"}), AgreedFile(), {}, is_forced=True)

@@ -1,7 +1,5 @@
 """Members that agree on one file, whichever of them is deaf, dies or is cut off."""
 
-import os
-import time
 from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
@@ -29,11 +27,11 @@ from meshlb.core.consensus.value import Change
 from meshlb.errors import AdminError, ConfigError
 from meshlb.model import ClusterSecret, NodeName
 from meshlb.node.config import common_file, pushing
+from meshlb.node.config.applied_push import PushRecord
 from meshlb.node.config.common_file import (
     APPLY_RETRY_S,
     FileProposal,
     RunningConfig,
-    push_record_file,
 )
 from meshlb.node.config.comparison import SETTLE_S
 from meshlb.node.config.pushing import (
@@ -50,7 +48,19 @@ from tests.fakes.collaborators import bare_keys
 from tests.tasks import running_tasks
 from tests.unit.config.samples import MINIMAL, WITH_CREDENTIALS
 from tests.unit.node.config.credential_files import replace_all
-from tests.unit.node.config.pushing_cluster import LABEL, NAMES, NEW_FILE, Cluster, Member
+from tests.unit.node.config.pushing_cluster import (
+    ALI,
+    BEA,
+    LABEL,
+    NAMES,
+    NEW_FILE,
+    WITH_USERS,
+    Cluster,
+    Member,
+    cut_off_with_two_users,
+    reconnect,
+    users_at,
+)
 from tests.unit.node.config.pushing_cluster import cluster as cluster
 
 STOLEN, NEW = b"s" * 32, b"n" * 32
@@ -279,6 +289,7 @@ async def test_a_node_that_gets_the_code_late_applies_the_push_from_after_the_th
     first, folder = cluster.members[NAMES[0]], tmp_path / "lb-4"
     first.keys = keys_in(tmp_path / "lb-1", NEW)
     await first.push(NEW_FILE)
+    await trio.sleep(1)  # The members compare their files with the push.
     late = Member(NodeName("lb-4"), cluster, folder, keys_in(folder, STOLEN, NEW, theft=THEFT))
     cluster.greet(late)
     nursery.start_soon(late.common.run)
@@ -412,147 +423,6 @@ async def test_a_missed_push_that_a_member_refuses_is_reported_and_retried(
     assert cluster.all_use(NEW_FILE)
 
 
-@pytest.mark.parametrize(
-    ("members_run", "is_applied"),
-    [
-        ("own own own", False),
-        ("third third third", False),
-        ("pushed third third", False),
-        ("pushed own missed", False),
-        ("pushed third missed", True),
-        ("own pushed pushed", True),
-        ("missed missed pushed", True),
-        ("waiting waiting waiting", True),
-    ],
-)
-async def test_a_new_node_applies_a_push_only_if_the_members_still_run_it(
-    mock_clock: MockClock, cluster: Cluster, tmp_path: Path, members_run: str, is_applied: bool
-) -> None:
-    await cluster.members[NAMES[0]].push()
-    start = partial(Member, NodeName("lb-4"), cluster, tmp_path / "lb-4")
-    new = start()
-    reports = {
-        "pushed": RunningConfig(1, digest_of(NEW_FILE)),
-        "own": RunningConfig(1, new.file.digest),
-        "third": RunningConfig(1, b"third"),
-        "missed": RunningConfig(0, new.file.digest),
-        "waiting": RunningConfig(1, new.file.digest, (common_file.NEEDS_UPGRADE_MESSAGE,)),
-    }
-    async with running_tasks(new.common.run):
-        for name, word in zip(NAMES, members_run.split(), strict=True):
-            await trio.sleep(1)  # The first report alone must not decide.
-            new.hear(name, common_file.RUNNING_CONFIG, reports[word])
-        await new.common.wait_until_caught_up()
-    assert new.file.path.read_bytes() == (NEW_FILE if is_applied else MINIMAL.encode())
-    assert start().common.running_config.number == (1 if is_applied or "own" in members_run else 0)
-
-
-@pytest.mark.parametrize("has_record", [False, True])
-@pytest.mark.parametrize("is_undone", [False, True])
-async def test_a_returning_node_keeps_an_earlier_push_only_if_members_went_back_to_it(
-    mock_clock: MockClock, cluster: Cluster, tmp_path: Path, has_record: bool, is_undone: bool
-) -> None:
-    for content in (MINIMAL.encode(), NEW_FILE):
-        await cluster.members[NAMES[0]].push(content)
-    (folder := tmp_path / "lb-4").mkdir()
-    if has_record:
-        push_record_file(folder, LABEL).save((1, digest_of(MINIMAL.encode())))
-    away = Member(NodeName("lb-4"), cluster, folder)
-    report = RunningConfig(2, away.file.digest if is_undone else b"edited")
-    for name in NAMES:
-        away.hear(name, common_file.RUNNING_CONFIG, report)
-    async with running_tasks(away.common.run):
-        await away.common.wait_until_caught_up()
-    assert away.file.has_content(NEW_FILE) != is_undone
-
-
-def freeze_clocks(cluster: Cluster, *, ahead_s: int) -> None:
-    """Fix the time with which the members stamp a push."""
-    pushed_ms = round(1_000 * (time.time() + ahead_s))
-    for member in cluster.members.values():
-        member.clock_ms = lambda: pushed_ms
-
-
-async def test_a_returning_node_gives_up_a_file_from_before_the_first_push(
-    mock_clock: MockClock, cluster: Cluster, tmp_path: Path, nursery: trio.Nursery
-) -> None:
-    freeze_clocks(cluster, ahead_s=86_400)
-    await cluster.members[NAMES[0]].push()
-    away = Member(NodeName("lb-4"), cluster, tmp_path / "lb-4")
-    for name in NAMES:
-        away.hear(name, common_file.RUNNING_CONFIG, RunningConfig(1, b"edited"))
-    nursery.start_soon(away.common.run)
-    await away.common.wait_until_caught_up()
-    assert away.file.has_content(NEW_FILE)
-
-
-@pytest.mark.parametrize("live", [1, 2, 3])
-async def test_a_push_that_the_members_have_undone_does_not_return_with_their_next_edit(
-    mock_clock: MockClock, cluster: Cluster, tmp_path: Path, nursery: trio.Nursery, live: int
-) -> None:
-    freeze_clocks(cluster, ahead_s=86_400)
-    await cluster.members[NAMES[0]].push()
-    cluster.live = NAMES[:live]
-    away = Member(NodeName("lb-4"), cluster, tmp_path / "lb-4")
-    nursery.start_soon(away.common.run)
-    for digest in (away.file.digest, b"edited"):
-        for name in cluster.live:
-            away.hear(name, common_file.RUNNING_CONFIG, RunningConfig(1, digest))
-        await trio.sleep(common_file.REPORTS_S_MAX + 2)
-    assert away.common.running_config[:2] == (int(live > 1), digest_of(MINIMAL.encode()))
-
-
-@pytest.mark.parametrize("are_dead", [False, True])
-async def test_one_report_does_not_make_a_node_skip_a_push_for_good(
-    mock_clock: MockClock, cluster: Cluster, tmp_path: Path, nursery: trio.Nursery, are_dead: bool
-) -> None:
-    await cluster.members[NAMES[0]].push()
-    cluster.live = NAMES[:1] if are_dead else [*NAMES]
-    new = Member(NodeName("lb-4"), cluster, tmp_path / "lb-4")
-    new.hear(NAMES[0], common_file.RUNNING_CONFIG, RunningConfig(1, new.file.digest))
-    nursery.start_soon(new.common.run)
-    await trio.sleep(common_file.REPORTS_S_MAX + 2)
-    assert new.common.running_config == (
-        0,
-        digest_of(MINIMAL.encode()),
-        (common_file.SKIPPED_MESSAGE,),
-    )
-    cluster.live = [*NAMES]
-    for name in NAMES[1:]:
-        new.hear(name, common_file.RUNNING_CONFIG, cluster.members[name].common.running_config)
-    await trio.sleep(2)
-    assert new.common.running_config == RunningConfig(1, digest_of(NEW_FILE))
-
-
-@pytest.mark.parametrize("is_edited", [False, True])
-async def test_without_reports_a_node_keeps_only_a_file_that_is_newer_than_the_push(
-    mock_clock: MockClock, cluster: Cluster, tmp_path: Path, nursery: trio.Nursery, is_edited: bool
-) -> None:
-    freeze_clocks(cluster, ahead_s=-86_400 if is_edited else 86_400)
-    await cluster.members[NAMES[0]].push()
-    new = Member(NodeName("lb-4"), cluster, tmp_path / "lb-4")
-    os.utime(new.file.path, (0, 0))
-    nursery.start_soon(new.common.run)
-    await trio.sleep(common_file.REPORTS_S_MAX + 2)
-    assert new.file.has_content(NEW_FILE) != is_edited
-    assert new.common.running_config.faults == ((common_file.SKIPPED_MESSAGE,) if is_edited else ())
-    cluster.greet(new)
-    await trio.sleep(2)
-    assert new.common.running_config == RunningConfig(1, digest_of(NEW_FILE))
-
-
-WITH_USERS = MINIMAL.replace(
-    'pool = "app"', 'routes = [{ pool = "app", users_file = "lists/users" }]', 1
-).encode()
-ALI, BEA = (f"{name}:{{SHA}}qUqP5cyxm6YcTAhz05Hph5gvu9M=\n".encode() for name in ("ali", "bea"))
-
-
-def users_at(cluster: Cluster) -> list[bytes | None]:
-    """What each member has as its list of users."""
-    places = [each.file.path.parent / "lists/users" for each in cluster.members.values()]
-    return [place.read_bytes() if place.exists() else None for place in places]
-
-
 async def test_files_come_with_the_configuration_to_all_members_or_to_none(
     mock_clock: MockClock, cluster: Cluster
 ) -> None:
@@ -608,9 +478,7 @@ async def test_a_push_without_files_brings_no_removed_user_back(
     first, _, away = cluster.members.values()
     await first.push(WITH_USERS, attachments={"lists/users": ALI + BEA})
     for member in cluster.members.values():
-        place = member.file.path.parent / "lists/users"
-        place.write_bytes(ALI)
-        os.utime(place, (0, 0))  # Some tools keep the date of their source.
+        (member.file.path.parent / "lists/users").write_bytes(ALI)
     cluster.live.remove(away.name)
     away.is_deaf = away.is_cut_off = True
     more = WITH_USERS + b"# more"
@@ -632,39 +500,12 @@ async def test_a_push_without_files_brings_no_removed_user_back(
     assert users_at(cluster) == [ALI + BEA] * 3
 
 
-async def test_a_returning_member_takes_pushed_files_but_keeps_newer_local_ones(
-    mock_clock: MockClock, cluster: Cluster
-) -> None:
-    first, second, third = cluster.members.values()
-    for member in (second, third):
-        cluster.live.remove(member.name)
-        member.is_deaf = member.is_cut_off = True
-    await first.push(WITH_USERS, attachments={"lists/users": ALI})
-    more = WITH_USERS + b"# from where the list is not"
-    await first.push(more)
-    place = third.file.path.parent / "lists/users"
-    place.parent.mkdir()
-    place.write_bytes(BEA)
-    later_s = third.clock_ms() / 1_000 + 1_000
-    os.utime(place, (later_s, later_s))
-    for member in (second, third):
-        member.is_deaf = member.is_cut_off = False
-        cluster.live.append(member.name)
-        cluster.greet(member)
-    await trio.sleep(common_file.CHECK_EVERY_S + 1)
-    assert cluster.all_use(more)
-    assert users_at(cluster) == [ALI, ALI, BEA]
-
-
 @pytest.mark.parametrize("sent", [{"lists/users": ALI}, {}])
-@pytest.mark.parametrize("is_edited_later", [False, True])
 async def test_a_member_that_has_refused_a_missed_push_gets_its_files_with_the_next_one(
-    mock_clock: MockClock, cluster: Cluster, sent: dict[str, bytes], is_edited_later: bool
+    mock_clock: MockClock, cluster: Cluster, sent: dict[str, bytes]
 ) -> None:
     first, _, away = cluster.members.values()
     await first.push(WITH_USERS, attachments={"lists/users": ALI + BEA})
-    place = away.file.path.parent / "lists/users"
-    os.utime(place, (0, 0))  # The real time is later than every push on the mock clock.
     cluster.live.remove(away.name)
     away.is_deaf = away.is_cut_off = True
     await first.push(WITH_USERS + b"# more", attachments={"lists/users": ALI})
@@ -675,50 +516,8 @@ async def test_a_member_that_has_refused_a_missed_push_gets_its_files_with_the_n
     await trio.sleep(2)
     assert users_at(cluster) == [ALI, ALI, ALI + BEA]
 
-    if is_edited_later:
-        place.write_bytes(BEA)
     away.refusal = []
     await first.push(WITH_USERS + b"# with another port", attachments=sent)
-    assert users_at(cluster) == [ALI, ALI, BEA if is_edited_later else ALI]
-
-
-async def cut_off_with_two_users(cluster: Cluster) -> Member:
-    """Push a list with two users, then cut off the last member, and return that member."""
-    first, _, away = cluster.members.values()
-    await first.push(WITH_USERS, attachments={"lists/users": ALI + BEA})
-    # The real time is later than every push on the mock clock.
-    now_s = trio.current_time()
-    os.utime(away.file.path.parent / "lists/users", (now_s + 1, now_s + 1))
-    await trio.sleep(2)
-    cluster.live.remove(away.name)
-    away.is_deaf = away.is_cut_off = True
-    return away
-
-
-async def reconnect(cluster: Cluster, away: Member) -> None:
-    away.is_deaf = away.is_cut_off = False
-    cluster.live.append(away.name)
-    cluster.greet(away)
-    await trio.sleep(common_file.CHECK_EVERY_S + 1)
-
-
-@pytest.mark.parametrize("sent", [{"lists/users": ALI}, {}])
-async def test_a_member_that_has_skipped_a_push_gets_its_files_with_the_next_one(
-    mock_clock: MockClock, cluster: Cluster, sent: dict[str, bytes]
-) -> None:
-    first = cluster.members[NAMES[0]]
-    away = await cut_off_with_two_users(cluster)
-    await first.push(WITH_USERS + b"# more", attachments={"lists/users": ALI})
-    await trio.sleep(1)  # The members clean up after the push.
-    from_a_tool = WITH_USERS + b"# from a tool"
-    for member in cluster.members.values():
-        member.file.path.write_bytes(from_a_tool)
-        member.file.load()
-        member.common.on_file_changed()
-    await reconnect(cluster, away)
-    assert away.common.running_config == RunningConfig(2, digest_of(from_a_tool))
-
-    await first.push(from_a_tool, attachments=sent)
     assert users_at(cluster) == [ALI] * 3
 
 
@@ -751,22 +550,18 @@ async def test_a_missed_push_that_waits_for_its_reload_is_not_written_over_the_n
     away = await cut_off_with_two_users(cluster)
     await first.push(WITH_USERS + b"# missed")
     try_settings = away.try_pushed_settings
-    may_reload, has_reloaded = trio.Event(), trio.Event()
     written = []
 
     async def try_late(*args, **options) -> None:
-        away.try_pushed_settings = try_settings
-        await may_reload.wait()
+        await trio.sleep(0 if written else common_file.CHECK_EVERY_S + 10)
         await try_settings(*args, **options)
         written.append(away.file.path.read_bytes())
-        has_reloaded.set()
 
     away.try_pushed_settings = try_late
     await reconnect(cluster, away)
     await first.push(WITH_USERS + b"# next")
-    may_reload.set()
-    await has_reloaded.wait()
-    assert written == [WITH_USERS + b"# next"]
+    await trio.sleep(common_file.CHECK_EVERY_S)
+    assert written == [WITH_USERS + b"# missed", WITH_USERS + b"# next"]
 
 
 @pytest.mark.parametrize("has_restarted", [False, True])
@@ -778,11 +573,11 @@ async def test_a_returning_member_loads_pushed_files_that_are_already_on_its_dis
     await cluster.members[NAMES[0]].push(WITH_USERS, attachments={"lists/users": ALI})
     await trio.sleep(1)
     if has_restarted:
-        away.loaded_at = trio.current_time()
-    loaded_at = away.loaded_at
+        away.reload({})
+    reload_count = away.reload_count
     await reconnect(cluster, away)
     assert away.common.running_config.number == 2
-    assert (away.loaded_at == loaded_at) == has_restarted
+    assert (away.reload_count == reload_count) == has_restarted
 
 
 @pytest.mark.parametrize("is_forced", [False, True])
@@ -792,7 +587,6 @@ async def test_a_forced_push_also_undoes_an_edit_at_a_member_that_is_away(
     away = await cut_off_with_two_users(cluster)
     place = away.file.path.parent / "lists/users"
     place.write_bytes(BEA)
-    os.utime(place, (trio.current_time() - 1,) * 2)
     first = cluster.members[NAMES[0]]
     await first.push(WITH_USERS, attachments={"lists/users": ALI + BEA}, is_forced=is_forced)
     await reconnect(cluster, away)
@@ -844,9 +638,10 @@ async def test_a_damaged_record_of_the_last_push_is_treated_as_empty(
 ) -> None:
     await cluster.members[NAMES[0]].push()
     path = tmp_path / NAMES[0] / "pushed"
-    assert push_record_file(path.parent, LABEL).load() == (1, digest_of(NEW_FILE))
+    record = PushRecord(path.parent, LABEL)
+    assert (record.load(), record.applied[:2]) == (True, (1, digest_of(NEW_FILE)))
     path.write_bytes(path.read_bytes()[:-40])
-    assert common_file._load_push_record(push_record_file(path.parent, LABEL)) is None
+    assert not PushRecord(path.parent, LABEL).load()
 
 
 async def test_a_stopped_member_does_not_check_proposals(

@@ -16,12 +16,13 @@ from meshlb.config import load
 from meshlb.config.certificates.issuer import new_authority
 from meshlb.config.credential_files import HISTORY_MAX, CredentialFile
 from meshlb.config.kept_files import with_snapshots_if_needed
-from meshlb.core.configuration.common_file import AttachedFile, PushedFile
+from meshlb.core.configuration.common_file import AgreedFile, AttachedFile, PushedFile
 from meshlb.core.consensus.value import Value
 from meshlb.errors import AdminError, ConfigError
 from meshlb.hooks import LateBound
 from meshlb.model import NodeName
 from meshlb.monitoring.rules.reloads import config_change_findings
+from meshlb.node.config.applied_push import FileVersion
 from meshlb.node.config.common_file import APPLY_RETRY_S
 from meshlb.node.config.pushed_files import (
     attachment_writes,
@@ -192,12 +193,13 @@ def test_no_push_brings_a_replaced_password_back_and_none_needs_force(config: Pa
         "password": path.read_bytes()
     }
     assert (
-        attachment_writes(config, old, 2, previous_attachments={}, is_forced=True)
-        == missed_attachment_writes(config, old, 2, has_previous_push=False)
+        attachment_writes(config, old, AgreedFile(), {}, is_forced=True)
+        == missed_attachment_writes(config, old, AgreedFile(1, old), {}, is_confirmed=True)
         == {}
     )
+    applied = {"password": FileVersion.of(old.attachments["password"])}
     chosen = attachment_writes(
-        config, pushed(b"chosen"), 2, previous_attachments=old.attachments, is_forced=False
+        config, pushed(b"chosen"), AgreedFile(1, old), applied, is_forced=False
     )
     assert chosen[path].content == b"chosen"
     path.write_text("an edit that nobody has pushed")

@@ -1,0 +1,149 @@
+"""An operator can undo a change, by an edit or from the history, but revives no credential."""
+
+from pathlib import Path
+
+import pytest
+import trio
+from trio.testing import MockClock
+
+from meshlb.errors import AdminError
+from meshlb.node.config.push_history import PUSHES_MAX
+from meshlb.views import PushView
+from tests.unit.node.config.pushing_cluster import (
+    ALI,
+    BEA,
+    NAMES,
+    NEW_FILE,
+    WITH_USERS,
+    Cluster,
+    Member,
+    users_at,
+)
+from tests.unit.node.config.pushing_cluster import cluster as cluster
+
+USERS = "lists/users"
+WITH_PAGE = NEW_FILE.replace(b"bind", b'error_pages = { maintenance = "closed.html" }\nbind')
+NO_TOKEN = NEW_FILE + b'[admin]\ntoken_file = "../token"\n'
+WITH_TOKEN = NO_TOKEN + b'tokens = [{ name = "ci", role = "read", token_file = "ci.token" }]\n'
+
+
+@pytest.fixture(autouse=True)
+def admin_token(tmp_path: Path) -> None:
+    (tmp_path / "token").write_text("t" * 40)
+
+
+async def push_own_files(member: Member, main: bytes, files: dict[str, bytes]) -> PushView:
+    """Edit the files in the member's folder, and push them."""
+    await trio.sleep(1)  # The members clean up after the last push.
+    for name, content in {"node.toml": main, **files}.items():
+        (member.file.path.parent / name).parent.mkdir(exist_ok=True)
+        (member.file.path.parent / name).write_bytes(content)
+    return await member.push(main, attachments=files)
+
+
+async def go_back(member: Member, number: int, *, is_forced: bool = False) -> PushView:
+    content, included = await member.pushing.earlier_files(number)
+    return await member.push(
+        content, attachments=included, goes_back_to=number, is_forced=is_forced
+    )
+
+
+@pytest.mark.parametrize(
+    ("before", "during"),
+    [
+        ((NEW_FILE, {}), (NEW_FILE.replace(b"bind", b'not_from = ["10.0.0.1"]\nbind'), {})),
+        ((WITH_PAGE, {"closed.html": b"closed"}), (NEW_FILE, {})),
+        ((WITH_USERS, {USERS: ALI}), (WITH_USERS, {USERS: ALI + BEA})),
+    ],
+    ids=["a block is lifted", "a page returns", "a guest is removed"],
+)
+async def test_an_edit_of_the_nodes_own_files_may_restore_an_earlier_state(
+    mock_clock: MockClock, cluster: Cluster, before: tuple, during: tuple
+) -> None:
+    first, second, _ = cluster.members.values()
+    await push_own_files(first, *before)
+    await push_own_files(first, *during)
+    if "closed.html" not in before[1]:
+        with pytest.raises(AdminError, match="the file of an earlier push"):
+            await second.push(before[0], attachments=before[1])  # This is a stale copy.
+    assert (await push_own_files(first, *before)).taken_by == tuple(NAMES)
+
+
+@pytest.mark.parametrize(
+    ("before", "during", "error"),
+    [
+        ((WITH_USERS, {USERS: ALI + BEA}), (WITH_USERS, {USERS: ALI}), "lists/users: this is"),
+        ((WITH_TOKEN, {"ci.token": b"c" * 40}), (NO_TOKEN, {}), "ci.token: this is"),
+    ],
+)
+async def test_no_edit_brings_a_removed_user_or_token_back_without_force(
+    mock_clock: MockClock, cluster: Cluster, before: tuple, during: tuple, error: str
+) -> None:
+    first = cluster.members[NAMES[0]]
+    await push_own_files(first, *before)
+    await push_own_files(first, *during)
+    with pytest.raises(AdminError, match=error):
+        await push_own_files(first, *before)
+
+
+async def test_a_token_whose_file_is_still_there_returns_only_by_force(
+    mock_clock: MockClock, cluster: Cluster
+) -> None:
+    first = cluster.members[NAMES[0]]
+    await first.push(WITH_TOKEN, attachments={"ci.token": b"c" * 40})
+    await first.push(NO_TOKEN)
+    with pytest.raises(AdminError, match=r"would accept ci\.token again"):
+        await go_back(first, 1)
+    with pytest.raises(AdminError, match=r"would accept ci\.token again"):
+        await push_own_files(first, WITH_TOKEN, {})
+    await go_back(first, 1, is_forced=True)
+    assert cluster.all_use(WITH_TOKEN)
+
+
+async def test_going_back_restores_the_main_and_included_files_but_no_user(
+    mock_clock: MockClock, cluster: Cluster
+) -> None:
+    first, second, _ = cluster.members.values()
+    main = b'include = ["d/*.toml"]\n' + WITH_USERS
+    await first.push(main, attachments={USERS: ALI + BEA, "d/a.toml": b"# 1"})
+    await first.push(main + b"# 2", attachments={USERS: ALI, "d/a.toml": b"# 2", "d/b.toml": b""})
+    assert (await go_back(second, 1)).number == 3
+    for member in cluster.members.values():
+        included = {
+            path.name: path.read_bytes() for path in member.file.path.parent.glob("d/*.toml")
+        }
+        assert (member.file.has_content(main), included) == (True, {"a.toml": b"# 1"})
+    assert users_at(cluster) == [ALI] * 3
+    assert [entry.goes_back_to for entry in await first.pushing.history()] == [1, 0, 0]
+
+
+async def test_the_history_has_the_last_ten_pushes_with_their_changes_and_no_secret(
+    mock_clock: MockClock, cluster: Cluster
+) -> None:
+    first, second, _ = cluster.members.values()
+    for number in range(1, PUSHES_MAX + 2):
+        pool = b'[pool.app]\nconnect_timeout = "%ds"\n' % number
+        hook = b'[webhook]\nurl = "https://hooks.example/secret-%d"\n' % number
+        await first.push(NEW_FILE + pool + hook)
+    entries = await second.pushing.history()
+    assert [entry.number for entry in entries] == [*range(PUSHES_MAX + 1, 1, -1)]
+    assert entries[0].changes == (
+        "webhook.url: changed",
+        "pool.app.connect_timeout: 10s → 11s",
+        "file node.toml: replaced",
+    )
+    with pytest.raises(AdminError, match="one of the last 10 pushes"):
+        await go_back(second, 1)
+
+
+async def test_the_history_ends_with_the_record_as_after_a_theft(
+    mock_clock: MockClock, cluster: Cluster
+) -> None:
+    first = cluster.members[NAMES[0]]
+    await first.push(NEW_FILE + b"# 1")
+    await first.push(NEW_FILE + b"# 2")
+    cluster.value = None
+    assert await first.pushing.history() == []
+    await first.push()
+    with pytest.raises(AdminError, match="one of the last 10 pushes"):
+        await go_back(first, 2)
