@@ -27,6 +27,7 @@ lazy from meshlb.config.file import ConfigFile
 lazy from meshlb.config.loader import read_content
 lazy from meshlb.config.state_folder import with_state_folder
 lazy from meshlb.lifecycle import process
+lazy from meshlb.lifecycle.clock import clock_for
 lazy from meshlb.logs import log_output
 lazy from meshlb.net.addresses.interfaces import (
     Interfaces,
@@ -98,7 +99,9 @@ def run_node(
         NodeRefusedError: the node could not start, or failed later.
     """
     try:
-        trio.run(partial(process.run, settings, file, on_ready=ready))
+        trio.run(
+            partial(process.run, settings, file, on_ready=ready), clock=clock_for(settings.cluster)
+        )
     except MeshlbError as error:
         raise NodeRefusedError(str(error)) from None
     except BaseExceptionGroup as group:

@@ -12,7 +12,6 @@ from dataclasses import replace
 import trio
 from prometheus_client.core import Metric
 
-from meshlb.core.clock.ticks import TICK_S, next_tick
 from meshlb.logs.bugs import Bug, bugs, report_bug
 from meshlb.logs.recent_events import recent
 from meshlb.model import PoolName
@@ -40,6 +39,7 @@ from meshlb.monitoring.status import (
     status_view,
     unserved_findings,
 )
+from meshlb.net.alarms import tick_after
 from meshlb.net.containment import Contained, keep_running
 from meshlb.node.sensors.pools import pool_batches
 from meshlb.records import dataclass
@@ -126,7 +126,7 @@ class Monitor:
 
             # Sleep until the next evaluation, which is aligned with the process's other timers, or
             # until the webhook has a finding to post.
-            with trio.move_on_at(next_tick(trio.current_time() + EVALUATE_EVERY_S - TICK_S)):
+            with trio.move_on_at(tick_after(EVALUATE_EVERY_S)):
                 await keep_running("notifications", self.webhook.wait_for_new_findings)
 
     @contextmanager

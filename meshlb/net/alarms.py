@@ -176,3 +176,11 @@ async def repeat(step: Callable[[], float | None], first_s: float | None = None)
 async def until(has_work: Callable[[], object], every_s: float = TICK_S) -> None:
     """Poll `has_work` every `every_s` seconds, and return once its result is true."""
     await repeat(lambda: None if has_work() else every_s, every_s)
+
+
+def tick_after(seconds: float) -> float:
+    """Return the last tick within `seconds` from now, for a task that sleeps between its rounds.
+
+    From one tick, a multiple of `TICK_S` leads to another, so the task needs no wake-up of its own.
+    """
+    return next_tick(trio.current_time() + seconds - TICK_S)

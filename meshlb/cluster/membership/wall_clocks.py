@@ -11,11 +11,10 @@ import math
 from collections.abc import Callable, Sequence
 from typing import Final
 
-import trio
-
 from meshlb.cluster.mesh import Mesh
 from meshlb.cluster.reports import Reports, Until
 from meshlb.model import NodeName
+from meshlb.net import alarms
 from meshlb.wire.topics import Topic
 
 WALL_CLOCK: Final = Topic("wall-clock", float, in_lockdown=True)
@@ -73,6 +72,8 @@ class WallClocks:
 
     async def run(self) -> None:
         """Broadcast the wall clock until cancelled."""
-        while True:
-            self._mesh.best_effort.post(WALL_CLOCK, self._wall_s())
-            await trio.sleep(ANNOUNCE_EVERY_S)
+        await alarms.repeat(self._announce)
+
+    def _announce(self) -> float:
+        self._mesh.best_effort.post(WALL_CLOCK, self._wall_s())
+        return ANNOUNCE_EVERY_S

@@ -1,8 +1,9 @@
 """Aligns the periodic work of a process, so that it wakes up less often.
 
 Waking up costs more than most of that work, because the processor's caches are cold. So periods are
-counted from the zero of the clock, and those that are multiples of `TICK_S` end together. Trio's
-clock has a random zero, so different processes do not all wake at once.
+counted from the zero of the clock, and those that are multiples of `TICK_S` end together. The
+clock's zero is random, so different processes do not all wake at once; only the nodes of a small
+cluster share their ticks (`meshlb.lifecycle.clock`).
 """
 
 from typing import Final

@@ -255,10 +255,7 @@ class PeerPathSensor:
 
         sample.round_trip_s = now - sample.sent_at
         self._update_baseline(peer, sample, now)
-        is_late = (
-            sample.round_trip_s >= self._slow_s
-            and sample.round_trip_s >= self._slow_threshold_s(peer)
-        )
+        is_late = self._is_slow(peer, sample.round_trip_s)
         if is_routine and len(self._peers) > TESTS_MAX:
             keep_newest(self._was_late, peer, is_late, RECENT_MAX)
         if is_late:
@@ -280,6 +277,10 @@ class PeerPathSensor:
             keep_newest(self.baselines, peer, baseline, MEMBERS_MAX)
         if sample.transport is PingTransport.DATAGRAM and peer not in self._large_ping_sent_at:
             self._large_ping_sent_at[peer] = self._next_large_at = -math.inf
+
+    def _is_slow(self, peer: NodeName, round_trip_s: float) -> bool:
+        # Most round trips are below the lowest threshold, which is cheaper to check.
+        return round_trip_s >= self._slow_s and round_trip_s >= self._slow_threshold_s(peer)
 
     def _slow_threshold_s(self, peer: NodeName) -> float:
         """Return the round-trip time from which the path to `peer` counts as slow."""
@@ -305,7 +306,7 @@ class PeerPathSensor:
         """Judge the paths, and return the pings to send; call it about twice a second."""
         # An overdue routine ping starts a test.
         for (peer, transport), sample in list(self._routine_pings.items()):
-            if now - sample.sent_at >= self._slow_threshold_s(peer):
+            if self._is_slow(peer, now - sample.sent_at):
                 del self._routine_pings[peer, transport]
                 # A lost large ping is no news on a path that does not usually carry any.
                 if transport is not PingTransport.LARGE or self._carried_large(peer, now):

@@ -165,7 +165,7 @@ class ReachedLimits:
                 )
             if machine_usages is not None:
                 self.update_near([*machine_usages, *gradual_usages(parts)])
-            await trio.sleep(MEASURE_EVERY_S)
+            await trio.sleep_until(alarms.tick_after(MEASURE_EVERY_S))
 
     def update_near(self, usages: Iterable[ResourceUsage]) -> None:
         """Record which of the measured resources are nearly used up."""

@@ -73,7 +73,8 @@ async def maintain_pin_store(store: LmdbPins, mesh: Mesh) -> None:
         table_now = mesh.clock.now()
         step_at = now()
         store.update_quota(table_now, available_bytes)
-        if store.needs_sweep(cutoff := contact.sweep_cutoff(table_now)):
+        cutoff = contact.sweep_cutoff(table_now)
+        if is_sweeping := store.needs_sweep(cutoff):
             store.sweep(cutoff)
         # If the wall clock has jumped, this saves its offset from the stick table's clock.
         store.contact.note_wall_clock(mesh.clock.now(), time.time())
@@ -90,7 +91,9 @@ async def maintain_pin_store(store: LmdbPins, mesh: Mesh) -> None:
                 mesh.keys.save()
 
         is_flush_due = step_at >= sync_at and (store.needs_sync or store.wants_journal)
-        return None if is_flush_due else next_pause_s()
+        if is_flush_due:
+            return None
+        return next_pause_s() if is_sweeping else SWEEP_STEP_S_MAX
 
     with Contained("upkeep of the stores"):
         store.update_quota(mesh.clock.now(), available_bytes)
