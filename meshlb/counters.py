@@ -518,7 +518,7 @@ class RedisCounters:
     refused: int = 0
     """Clients refused because `CLIENTS_MAX` was reached, or for lack of a file descriptor."""
     denied: Counter[Reason] = field(default_factory=Counter)
-    """Clients that the options `from`, `not_from`, `limit` or `tls` have refused."""
+    """Clients that the options `from`, `not_from`, `limit` or `tls`, or a block, have refused."""
     beyond_limits: Counter[RedisLimit] = field(default_factory=Counter)
     """Commands and clients that were refused for a limit."""
     rebalanced: int = 0

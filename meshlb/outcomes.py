@@ -78,7 +78,10 @@ class Reason(enum.Enum):
     # Before the first request
     OVERLOADED = _SERVICE, "the node is overloaded, or out of descriptors, ports or memory"
     CONNECTION_LIMIT = _SERVICE, "the limit of connections is reached"
-    ADDRESS_DENIED = _DOUBTFUL, "the clients' addresses are refused by `from` or `not_from`"
+    ADDRESS_DENIED = (
+        _DOUBTFUL,
+        "the clients' addresses are refused by `from`, `not_from` or a block",
+    )
     PROXY_HEADER = _DOUBTFUL, "the PROXY header is missing or invalid"
     NOT_TLS = _DOUBTFUL, "clients do not speak TLS at a TLS port"
     TLS_BROKEN_OFF = _DOUBTFUL, "clients break off the TLS handshake, perhaps over the certificate"

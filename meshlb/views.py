@@ -646,6 +646,8 @@ class StatusView(KeepsJson):
     """The number of backends, by state."""
     pins: int
     """The number of live pins."""
+    blocks: int = 0
+    """The number of addresses and networks that `meshlb block` refuses now."""
     in_sync: bool
     """Whether the node has the whole stick table."""
     ready: bool
@@ -1049,7 +1051,7 @@ class RouteView(KeepsJson):
     protocol: str = "http"
     """`http`, `forward`, or how the node passes bytes on unread: `tcp` or `udp`."""
     is_refused: bool = False
-    """Whether the listener's `from` or `not_from` refuses the client."""
+    """Whether a block, or the listener's `from` or `not_from`, refuses the client."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

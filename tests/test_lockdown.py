@@ -21,7 +21,7 @@ events-skipped old-peer publications-last
 publications-received publications-start publications-wanted reach-answer reach-question
 rebalance-kind-progress rebalance-kinds-report rebalance-progress rebalance-report rebalance-stop
 rebalance-survey results-report results-survey retiring room sessions subscriptions time traffic
-addresses-rebalance moves sessions-moved
+addresses-rebalance blocks moves sessions-moved
 sessions-leaving sessions-watching backend-busy backend-close-streams majority-streak
 tunnels unreached waiting wall-clock webhook zone
 """
@@ -39,6 +39,7 @@ DELETE:/v1/pins GET:/v1/explain GET:/v1/pools GET:/v1/pools/{pool}/results
 GET:/v1/pools/{pool}/rollout PUT:/v1/pools/{pool}/rollout GET:/v1/rebalance POST:/v1/rebalance
 GET:/v1/pools/{pool}/rebalance POST:/v1/pools/{pool}/rebalance
 GET:/v1/addresses/rebalance POST:/v1/addresses/rebalance
+GET:/v1/blocks POST:/v1/blocks POST:/v1/blocks/lift
 DELETE:/v1/rebalance GET:/v1/splits PUT:/v1/splits/{split} DELETE:/v1/splits/{split}
 """
 

@@ -77,5 +77,6 @@ def test_each_setting_of_operators_and_each_own_value_has_an_end() -> None:
     """A new setting also needs its subject in `AppliedOverrides`, or it ends after a week."""
     named = re.compile(r'(?:= Setting\(\s*|OWN_KEYS \+ b)"([^"]+?) ?"')
     found = {name for path in PACKAGE.rglob("*.py") for name in named.findall(path.read_text())}
-    others = {"members", "voters", "pins", "values", "secrets", "removed secrets", "backend states"}
+    others = {"members", "voters", "pins", "values", "secrets", "removed secrets"}
+    others |= {"backend states", "blocks"}
     assert found == ENDS["cluster"].keys() - others

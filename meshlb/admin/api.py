@@ -31,6 +31,7 @@ from meshlb.admin.route import EVERYTHING, AdminRoute
 from meshlb.admin.routes import (
     backends,
     backup,
+    blocks,
     configuration,
     findings,
     keys,
@@ -49,6 +50,7 @@ from meshlb.logs.bugs import report_bug
 ROUTE_MODULES: Final = (
     backends,
     backup,
+    blocks,
     configuration,
     findings,
     keys,

@@ -17,7 +17,15 @@ from meshlb.model import NodeName
 from meshlb.text.terminal import legible
 from meshlb.wire.topics import Topic
 
-LOGGED_BODY_FIELDS: Final = ("state", "weight", "weights", "for_s", "credential", "finish")
+LOGGED_BODY_FIELDS: Final = (
+    "state",
+    "weight",
+    "weights",
+    "for_s",
+    "credential",
+    "finish",
+    "addresses",
+)
 """The fields of a JSON body that hold no secrets, and are logged with their values."""
 CHARACTERS_MAX: Final = 300
 """The longest text of a request that is logged, since the caller chooses it."""
@@ -83,4 +91,9 @@ class AuditLog:
 
 
 def _log_entry(node: NodeName, entry: AuditEntry) -> None:
-    log.info("order given", order=entry.order, by=entry.by, claims=entry.claims, at_node=node)
+    order, by, claims = entry
+    # With a message of their own, the blocks of fail2ban displace no other order in the events.
+    if order.startswith("POST /v1/blocks"):
+        log.info("block ordered or lifted", order=order, by=by, claims=claims, at_node=node)
+    else:
+        log.info("order given", order=order, by=by, claims=claims, at_node=node)

@@ -224,9 +224,15 @@ class Confirmations:
             for name in (unconfirmed.keys() & late_nodes) - unreachable_nodes(self._mesh).keys():
                 unconfirmed[name] = "it is late; its disk or network may be slow"
 
+        # These nodes answer, but their release has ignored the change.
+        for name in reports.keys() & result.get("cannot_enforce", ()):
+            doubt = "its release cannot enforce blocks; upgrade it"
+            reports[name] = reports[name]._replace(doubt=doubt)
+
         # Some nodes may have answered that they have not applied the change yet.
         unconfirmed |= {name: report.doubt for name, report in reports.items() if report.doubt}
         warnings = [
+            *_limit_warnings(iter(result.get("warnings", ()))),
             *_merge_warnings(reports),
             *carry_over_notes,
             *self._local_warnings(before, result),

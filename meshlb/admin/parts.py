@@ -5,6 +5,7 @@ from functools import partial
 
 from meshlb.admin.audit_log import AuditLog
 from meshlb.admin.commands.backup import BackupParts
+from meshlb.admin.commands.blocking import BlockCommands
 from meshlb.admin.commands.draining import DrainCommands
 from meshlb.admin.commands.inviting import Inviter
 from meshlb.admin.commands.keys import KeyCommands
@@ -17,6 +18,7 @@ from meshlb.admin.commands.rollouts import RolloutCommands
 from meshlb.admin.commands.route_lookup import routes_at_open_listeners
 from meshlb.admin.commands.splits import SplitCommands
 from meshlb.admin.confirming import Confirmations
+from meshlb.cluster.blocks import ClusterBlocks
 from meshlb.cluster.membership.tags import Tag
 from meshlb.cluster.membership.wall_clocks import WallClocks
 from meshlb.cluster.rebalancing import Rebalancer
@@ -43,6 +45,7 @@ class AdminParts:
         member_upgrades: asks other members to check or begin their upgrades.
         upgrade: starts the process that takes this node over.
         leave: makes this node drain, leave the cluster and exit.
+        blocks: refuses clients by their address, for a time.
         confirmations: asks all nodes whether they have applied a change.
         mutes: keeps known problems from raising alarms.
         rebalance: spreads connections over the nodes.
@@ -55,6 +58,7 @@ class AdminParts:
         monitor: Monitor,
         stores: BackupParts,
         *,
+        blocks: ClusterBlocks,
         wall_clocks: WallClocks,
         programs: Tag,
         move_reports: MoveReports,
@@ -80,6 +84,7 @@ class AdminParts:
         self.upgrade = upgrade
         self.leave = leave
 
+        self.blocks = BlockCommands(blocks, serving.plane)
         self.confirmations = Confirmations(mesh, serving, node.config.reloader, node.addresses)
         self.draining = DrainCommands(
             mesh,

@@ -116,8 +116,6 @@ def _mistakes_in_settings(settings: Settings) -> Mistakes:
 
 def _mistakes_in_listener(listener: ListenerSettings) -> Mistakes:
     yield from _under_path(("headers",), _mistakes_in_headers(listener.headers))
-    if "refuse_status" in listener.model_fields_set and not (listener.from_ or listener.not_from):
-        yield ("refuse_status",), "has no effect without `from` or `not_from` in the listener"
     if listener.tracing and re.search(r":4317/?\Z", listener.tracing.endpoint or ""):
         advice = "port 4317 usually takes gRPC, but spans are sent by HTTP; use port 4318"
         yield ("tracing", "endpoint"), advice

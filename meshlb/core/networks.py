@@ -7,7 +7,7 @@ such as `10.0.0.0/8`, and turns them into sorted ranges at the first look-up.
 import ipaddress
 import re
 from bisect import bisect_left, bisect_right
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from functools import cached_property
 from itertools import batched, pairwise
 from typing import Any, Final
@@ -51,6 +51,14 @@ def unmapped_network(
     if (first := network.network_address.ipv4_mapped) is None:
         return network
     return ipaddress.IPv4Network((first, network.prefixlen - _MAPPED_PREFIX_BITS))
+
+
+def supernets_of(text: str) -> Iterator[str]:
+    """Yield the networks that contain the network `text` and more, the narrowest first."""
+    network = ipaddress.ip_network(text)
+    while network.prefixlen:
+        network = network.supernet()
+        yield str(network)
 
 
 def _fast_range(text: str) -> tuple[int, int] | None:

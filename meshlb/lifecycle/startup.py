@@ -177,6 +177,7 @@ def _admin_parts(node: Node, monitor: Monitor) -> AdminParts:
     return AdminParts(
         monitor,
         BackupParts(node.mesh, node.store, node.ports, node.voting, node.hash_key),
+        blocks=node.blocks,
         wall_clocks=node.wall_clocks,
         programs=node.releases,
         move_reports=node.move_reports,

@@ -11,7 +11,7 @@ rest of the node keeps running; `keep_running` also restarts that part.
 """
 
 import time
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Collection, Sequence
 from dataclasses import field
 from functools import partial
 from typing import TYPE_CHECKING
@@ -22,6 +22,7 @@ from meshlb import __version__
 from meshlb.cluster.addresses.floating_addresses import FloatingAddresses
 from meshlb.cluster.addresses.lost_clients import LostClients
 from meshlb.cluster.backends.observations import SharedObservations
+from meshlb.cluster.blocks import ClusterBlocks, blocks_file
 from meshlb.cluster.membership.tags import PROGRAM, ZONE, Tag
 from meshlb.cluster.membership.wall_clocks import WallClocks
 from meshlb.cluster.mesh import Mesh
@@ -85,7 +86,7 @@ from meshlb.proxy.data_plane.start_reload_drain import DataPlane
 from meshlb.records import dataclass
 from meshlb.store import LmdbPins
 from meshlb.store.directory import StoreDirectory
-from meshlb.store.files import standalone_secret
+from meshlb.store.files import NO_CLUSTER, standalone_secret
 from meshlb.wire.seal import Keyring, cluster_label
 from meshlb.workers.supervisor import Supervisor
 from meshlb.workers.worker_process import WorkerSpawner
@@ -151,6 +152,7 @@ class Node:
         store: the stick table's entries (pins) on disk.
         stage: whether the node serves yet, is taking over, or is to stop.
         wall_clocks: how far the wall clocks of the other members are from this node's.
+        blocks: the addresses that `meshlb block` refuses.
         voting: the replicated values, and this node's role as a voter; None if not needed.
         values: the same object if Redis clients can store values; otherwise None.
         config_pusher: applies one configuration file on all nodes; None if this node takes no part.
@@ -192,6 +194,7 @@ class Node:
         self.values = values if settings.redis is not None and settings.redis.sessions else None
         self.certificates = self._new_certificates(values)
         self.redis = self._new_redis_service()
+        self.blocks = self._new_blocks()
         self.addresses = self._new_addresses()
         self._watch_networks()
 
@@ -253,6 +256,24 @@ class Node:
                 applied.apply(override)
         self.serving.on_backends_discovered.subscribe(applied.apply_to_discovered)
         return applied
+
+    def _new_blocks(self) -> ClusterBlocks:
+        """Enforce the saved blocks now, and later those of commands and of other members."""
+
+        def enforce(added: Collection[str], removed: Collection[str]) -> None:
+            self.serving.change_blocks(added, removed)
+            if added:
+                self.redis.review_addresses()
+
+        cluster = self.settings.cluster
+        label = NO_CLUSTER if cluster is None else cluster_label(cluster.name)
+        blocks = ClusterBlocks(self.mesh, blocks_file(self.parts.directory.path, label), enforce)
+        # After a failed upgrade, the data plane still has the blocks of the previous `Node`.
+        saved = blocks.table.in_force.keys()
+        enforced = self.serving.plane.blocked.networks
+        if saved != enforced:
+            enforce(saved - enforced, enforced - saved)
+        return blocks
 
     def _new_reloader(self) -> Reloader:
         """Return the reloader, which continues with the reload history of the previous `Node`."""
@@ -431,7 +452,8 @@ class Node:
     def _new_redis_service(self) -> RedisService:
         shared_values = None if self.values is None else self.values.shared
         port = self.parts.listening.redis
-        gate = RedisGate(self.serving.plane.rate_limits, self.serving.plane.access_logs)
+        plane = self.serving.plane
+        gate = RedisGate(plane.rate_limits, plane.access_logs, plane.blocked)
         # This node can take over Redis clients from a sick node while it serves and is not drained.
         self.mesh.fitness.offer(
             Duty.REDIS, lambda: self.redis.is_serving and not self.addresses.is_away
@@ -646,6 +668,7 @@ class Node:
         keep("upkeep of the stores", maintain_pin_store, self.store, self.mesh)
         keep("upkeep of the stores", forget_expired_pins, self.mesh)
         keep("overrides", age_overrides, self.mesh)
+        keep("access rules", self.blocks.run)
         address_ages = self.serving.plane.backend_watch.resolver.ages
         guard = self.serving.plane.forwarded_guard
         keep(

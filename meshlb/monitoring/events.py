@@ -101,6 +101,7 @@ def _admin_request(fields: Mapping[str, Any]) -> str:
 
 WORDINGS: Final = {
     "order given": EventWording("order", _admin_request),
+    "block ordered or lifted": EventWording("order", _admin_request),
     "finding started": EventWording("finding", "Finding started: {text}"),
     "finding ended": EventWording("finding", "Finding ended: {text}"),
     "member changed": EventWording("member", _member_changed),

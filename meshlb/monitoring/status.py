@@ -114,6 +114,7 @@ def status_view(
         members=members_by_state(sources.mesh.members()),
         backends={state.value: pool_states.backends[state] for state in BackendState},
         pins=_session_count(sources.store),
+        blocks=len(sources.serving.plane.blocked.networks),
         in_sync=sources.mesh.readiness()[0],
         ready=not why_not_ready,
         reason=why_not_ready,

@@ -226,6 +226,10 @@ class FastPath(Protocol):
         """Return the descriptor of a tunnel's client; -1 if the tunnel is no longer native."""
         ...
 
+    def origin_of(self, tunnel: NativeClient, /) -> object:
+        """Return a tunnel's `TunnelHistory.origin`; None if it is no longer native."""
+        ...
+
     def key_of(self, tunnel: NativeClient, /) -> SessionKey | None:
         """Return the session key of a tunnel; None without one, or if it is no longer native."""
         ...

@@ -9,7 +9,7 @@ data plane is the part of a process that proxies traffic.
 """
 
 import os
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from functools import partial
 
 import structlog
@@ -40,6 +40,7 @@ from meshlb.upstream.pool import ChangedPools, Pool, select_changed_pools
 from meshlb.views import WorkerView
 from meshlb.workers.messages import (
     Certificates,
+    ChangeBlocks,
     CookieClock,
     EarlierConnections,
     FenceRooms,
@@ -352,6 +353,10 @@ class Serving:
         A split is a route's division of new sessions between pools.
         """
         self._planes.notify(OverrideSplits(overrides))
+
+    def change_blocks(self, added: Iterable[str], removed: Iterable[str]) -> None:
+        """Block the networks `added`, and no longer those `removed`, in all processes."""
+        self._planes.notify(ChangeBlocks(tuple(added), tuple(removed)))
 
     def sample_more(self, pools: tuple[PoolName, ...]) -> None:
         """Sample more requests of these pools for a while, as their sticky rules may be faulty."""

@@ -388,6 +388,11 @@ class OwnedTunnels:
         ]
         return sorted(matching, key=attrgetter("began_at"))
 
+    def origin_of(self, tunnel: NativeClient) -> object:
+        """Return a tunnel's `TunnelHistory.origin`; None if C no longer has the tunnel."""
+        fast_path = self.reactor.fast_path
+        return None if fast_path is None else fast_path.origin_of(tunnel)
+
     def key_of(self, tunnel: NativeClient) -> SessionKey | None:
         """Return the session key of a tunnel; None without one, or if C no longer has it."""
         fast_path = self.reactor.fast_path

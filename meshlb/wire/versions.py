@@ -101,6 +101,8 @@ class Feature(enum.IntFlag):
     """This member reports its recent events and moves of sessions on request."""
     MOVES = 8796093022208
     """This member reports on request why a session has moved."""
+    BLOCKS = 1099511627776
+    """This member keeps and passes on the blocks of addresses, and refuses their clients."""
 
 
 TERM_SHIFT: Final = 48
@@ -146,6 +148,7 @@ ALL_FEATURES: Final = (
     | Feature.STREAKS
     | Feature.EVENTS
     | Feature.MOVES
+    | Feature.BLOCKS
 )
 
 REQUIRED_FEATURE: Final = Feature.EVENTS

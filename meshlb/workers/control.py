@@ -19,6 +19,7 @@ from meshlb.proxy.upgrade import handover
 from meshlb.workers.messages import (
     Admitted,
     Certificates,
+    ChangeBlocks,
     CloseAfterResponse,
     CloseRooms,
     CloseSurplusTunnels,
@@ -54,6 +55,7 @@ Notice = (
     | CookieClock
     | SampleMore
     | KnownProxies
+    | ChangeBlocks
 )
 """The messages that take effect at once, and get no answer."""
 
@@ -81,6 +83,8 @@ def apply_notice(plane: DataPlane, notice: Notice) -> None:
             plane.rate_limits.receive(payload, trio.current_time(), is_total=is_total)
         case KnownProxies(sightings):
             plane.forwarded_guard.adopt(sightings)
+        case ChangeBlocks(added, removed):
+            plane.block_review.change(added, removed)
         case CloseAfterResponse():
             address_draining.close_after_response(plane)
         case KeepConnections():

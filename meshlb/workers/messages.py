@@ -223,6 +223,13 @@ class OverrideSplits(NamedTuple):
     overrides: dict[str, SplitOverride]
 
 
+class ChangeBlocks(NamedTuple):
+    """A notice of the networks that are blocked from now on, and of those that no longer are."""
+
+    added: tuple[str, ...]
+    removed: tuple[str, ...] = ()
+
+
 class FenceRooms(NamedTuple):
     """A notice of whether the node refuses rooms, as it may when it lacks the majority."""
 
@@ -514,11 +521,13 @@ Message = (
     | SampleMore
     | ProxySightings
     | KnownProxies
+    | ChangeBlocks
 )
 
 EssentialMessage = (
     Reload
     | Secrets
+    | ChangeBlocks
     | FenceRooms
     | StartAccepting
     | Pause

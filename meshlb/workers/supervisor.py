@@ -246,7 +246,7 @@ class Supervisor:
             if sending.has_failed and isinstance(message, messages.EssentialMessage):
                 slot.kill()
         # Make `wait_for_acks` also wait until the workers have applied this message.
-        if message is self._split_overrides or message is self._secrets:
+        if isinstance(message, (messages.OverrideSplits, messages.Secrets, messages.ChangeBlocks)):
             self._health_feed.request_acks()
 
     async def run_command(self, command: control.Command, *, timeout_s: float) -> list[str]:
@@ -464,6 +464,7 @@ class Supervisor:
             self._earlier_connections,
             self._cookie_clock,
             self._split_overrides,
+            messages.ChangeBlocks(tuple(self._running_plane.blocked.networks)),
             messages.FenceRooms(self._running_plane.are_rooms_fenced),
             messages.KnownProxies(tuple(self._running_plane.forwarded_guard.as_sightings())),
         )

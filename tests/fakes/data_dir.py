@@ -34,6 +34,7 @@ WRITTEN_AGAIN = (
     "kubernetes/*",
     "events",
     "moves",
+    "blocks*",
     "override-ages*",
     "revoked",
     "served",

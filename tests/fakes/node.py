@@ -501,7 +501,7 @@ class FakeNode:
                 precedences=lambda: {POOL: (1, False)},
                 loop_lags=[LoopLag()],
                 backends_serving=lambda: {POOL: 0},
-                plane=SimpleNamespace(route_splits={}),
+                plane=SimpleNamespace(route_splits={}, blocked=SimpleNamespace(networks=())),
                 rooms=SimpleNamespace(misplaced_counts=list),
                 workers=self.workers,
             ),

@@ -70,6 +70,8 @@ def _describe_action(listener: Listener, host_port: str, path: str, client: str,
         raise DownstreamError(403, "the client is not in `from`, so it is disconnected")
     if ip is not None and Networks.of(settings.not_from).has(ip):
         raise DownstreamError(403, "the client is in `not_from`, so it is disconnected")
+    if listener.context.blocked.has(client.encode()):
+        raise DownstreamError(403, "`meshlb block` has blocked the client, so it is disconnected")
 
     request_line = f"GET http://{host_port}{path}" if path else f"CONNECT {host_port}"
     request = listener.context.heads.parser.parse(f"{request_line} HTTP/1.0\r\n\r\n".encode())

@@ -159,7 +159,7 @@ def _explain_tunnel(
 
     # The listener's access rules: each description, and whether it applies.
     checks = {
-        _TRY_AN_ADDRESS: not client and (settings.from_ or settings.not_from),
+        _TRY_AN_ADDRESS: not client and listener.context.admitted_addresses is not None,
         "limits the rate of each client's new connections": settings.limit,
     }
     return RouteView(

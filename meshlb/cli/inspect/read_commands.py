@@ -136,6 +136,7 @@ def _service_rows(node_status: views.StatusView) -> dict[str, str | None]:
         "splits": "\n".join(
             f"{split.name}: {split_wording.summary(split)}" for split in node_status.splits
         ),
+        "blocks": f"{node_status.blocks:,}; see `meshlb block`" if node_status.blocks else None,
         **_discovery_rows(node_status.discovery),
         "not checked": ", ".join(f"pool {name}" for name in node_status.unchecked_pools),
         **_kubernetes_rows(node_status.kubernetes),

@@ -356,7 +356,7 @@ def routes(route_views: Sequence[RouteView]) -> None:
         matched = f"route {route.route}" if route.route else "any host and path"
         split = route.split
         if route.is_refused:
-            outcome = "refused, because of `from` or `not_from`"
+            outcome = "refused, because of `from`, `not_from` or `meshlb block`"
         elif route.pool is not None:
             outcome = f"pool {route.pool}"
         elif split:

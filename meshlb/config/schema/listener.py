@@ -286,8 +286,8 @@ class ListenerSettings(DeclaredTable):
     """Refuse clients from these networks and addresses, even if they are in `from`."""
 
     refuse_status: Annotated[int, one_of(*REFUSALS)] = option_for(HTTP, default=403)
-    """The status of a request that `from` or `not_from` refuses. Use 503 for [a maintenance
-    page](routes.md#error-and-maintenance-pages)."""
+    """The status of a request that `from`, `not_from` or [a block](blocking.md) refuses. Use 503
+    for [a maintenance page](routes.md#error-and-maintenance-pages)."""
 
     limit: ConnectionLimitSettings | None = option_for(ALL_PROTOCOLS)
     """A rate limit on each client's new connections or UDP flows. By default there is none."""
@@ -453,6 +453,11 @@ class ListenerSettings(DeclaredTable):
         It is empty, except for a listener that was generated for a Gateway.
         """
         return self.name.partition(SCOPE_SEPARATOR)[2]
+
+    @property
+    def has_address_lists(self) -> bool:
+        """Whether the listener has `from` or `not_from`."""
+        return bool(self.from_ or self.not_from)
 
     @property
     def speaks_http(self) -> bool:

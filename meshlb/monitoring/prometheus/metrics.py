@@ -65,6 +65,8 @@ gauge meshlb_gateway_objects_rejected: Gateways, their routes and policies that 
 gauge meshlb_ingresses_rejected: Ingress objects that are not served; `meshlb status` says why.
 gauge meshlb_limit_reached{limit, where}: 1 for each limit that the node has reached. The log and
   `meshlb status` report these too.
+gauge meshlb_blocks: Addresses and networks that `meshlb block` refuses now. Every node has those
+  of the whole cluster.
 gauge meshlb_upgrade_successful: 0 if the last upgrade failed, so that the old process is still
   serving; otherwise 1.
 counter meshlb_http_requests{listener, pool, backend, status}: Requests answered, by status class.
@@ -328,6 +330,7 @@ def _main_metrics(
             for finding in cluster_findings.current(names_this_node=True)
         ],
         **_worker_metrics(sources.serving),
+        "meshlb_blocks": len(sources.serving.plane.blocked.networks),
         "meshlb_limit_reached": [
             ((limit.limit, limit.where), 1) for limit in sources.limits.view()
         ],

@@ -13,6 +13,7 @@ from meshlb.net.dns.host_names import is_loopback
 from meshlb.outcomes import REDIS_PORT
 from meshlb.proxy.logs.access_log import AccessLogs
 from meshlb.proxy.logs.connection_log import ConnectionLog
+from meshlb.proxy.routing.blocked_addresses import BlockedAddresses
 from meshlb.proxy.routing.conditions import RouteConditions
 
 
@@ -22,10 +23,11 @@ class RedisGate:
     A `client` is an IP address, or empty if the address is unknown.
     """
 
-    def __init__(self, limits: Limits, access_logs: AccessLogs) -> None:
-        """Use the limits and logs of the data plane. Call `apply` next."""
+    def __init__(self, limits: Limits, access_logs: AccessLogs, blocked: BlockedAddresses) -> None:
+        """Use the limits, logs and blocks of the data plane. Call `apply` next."""
         self._limits = limits
         self._access_logs = access_logs
+        self._blocked = blocked
         self._log = ConnectionLog()
         self.remote_clients = 0
         """How many allowed clients have connected other than through the loopback."""
@@ -43,7 +45,9 @@ class RedisGate:
         self._log.apply(REDIS_PORT, destination, log_format, log_filter)
 
     def allows_address(self, client: str) -> bool:
-        """Return whether `from` and `not_from` allow the client; neither allows an unknown one."""
+        """Return whether blocks and lists allow the client; the lists allow no unknown one."""
+        if self._blocked and self._blocked.has(client.encode()):
+            return False
         return not self._has_address_rules or (
             bool(client) and self._networks.allows_client(client.encode())
         )

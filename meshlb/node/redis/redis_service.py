@@ -186,6 +186,11 @@ class RedisService:
             server.use_password(secrets.redis_password, secrets.old_password_digest)
             server.retry_rules_change = None
 
+    def review_addresses(self) -> None:
+        """Disconnect the clients whose addresses have been blocked."""
+        if self._server is not None:
+            self._server.review_addresses()
+
     async def pause_for_upgrade(self, *, timeout_s: float) -> Sequence[ParkedClient]:
         """Stop serving for an upgrade, and park the clients that the next process can take over.
 

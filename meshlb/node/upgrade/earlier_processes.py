@@ -244,9 +244,10 @@ class EarlierProcesses:
         process = EarlierProcessRecord(ControlChannel(sock))
         self.all.append(process)
         self.has_had_any = True
-        # Access is checked again when a certificate expires. A backend is "cut off" when a failover
-        # forbids all connections to it.
+        # Access is checked again when a certificate expires, and after new blocks. A backend is
+        # "cut off" when a failover forbids all connections to it.
         self._plane.access_review.on_certificate_expiry.subscribe(self._recheck_access)
+        self._plane.block_review.on_review.subscribe(self._recheck_access)
         self._plane.cut_offs.on_cut_off.subscribe(self._cut_off)
         self._has_processes.set()
         # `review` makes the process ask whether the access rules admit its clients.

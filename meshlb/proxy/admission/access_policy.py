@@ -39,6 +39,7 @@ from meshlb.net.tls.verification import Verification
 from meshlb.proxy.logins.password_check import PasswordCheck
 from meshlb.proxy.logins.route_login import LoginProof
 from meshlb.proxy.logs.failure_log import FailureLog
+from meshlb.proxy.routing.address_rules import AdmittedAddresses
 from meshlb.proxy.routing.conditions import RouteConditions
 from meshlb.proxy.routing.route_matching import RouteTable
 from meshlb.tunnel.room_register import is_shared_label
@@ -63,6 +64,7 @@ class PolicyContext(Protocol):
     nursery: trio.Nursery
     forwarding: Forwarding
     routes: RouteTable
+    admitted_addresses: AdmittedAddresses | None
     certificate_expiries: RecheckAtExpiry
     failure_log: FailureLog
 
@@ -201,11 +203,6 @@ class AccessPolicy:
         self._context = context
         self._tls = tls
         self._passthrough_target = passthrough_target
-        self._address_rules = (
-            RouteConditions(allowed_networks=settings.from_, excluded_networks=settings.not_from)
-            if settings.from_ or settings.not_from
-            else None
-        )
         self._proxy_header_senders = RouteConditions(allowed_networks=settings.proxy_protocol_from)
         parser_class = ForwardRequestParser if settings.protocol == "forward" else RequestParser
         self._parser = parser_class(head_bytes_max=sys.maxsize)  # `max_head` is not an access rule.
@@ -214,15 +211,24 @@ class AccessPolicy:
 
     @property
     def refuses_connections_by_address(self) -> bool:
-        """Whether `from` or `not_from` is checked when a client connects.
+        """Whether `from`, `not_from` or blocks are checked when a client connects.
 
         An HTTP listener judges each request instead; see `routing.address_rules`.
         """
-        return self._address_rules is not None and self._context.settings.protocol != "http"
+        context = self._context
+        return context.admitted_addresses is not None and context.settings.protocol != "http"
 
     def allows_address(self, client: bytes) -> bool:
-        """Return whether the listener's `from` and `not_from` admit this address."""
-        return self._address_rules is None or self._address_rules.allows_client(client)
+        """Return whether the blocks and the listener's `from` and `not_from` admit this address."""
+        admitted = self._context.admitted_addresses
+        return admitted is None or admitted[client]
+
+    def refuses_address(self, peer: bytes, head: bytes) -> bool:
+        """Return whether the address rules refuse `peer`, or the client that it names in `head`."""
+        if not (head and self._context.forwarding.is_trusted(peer)):
+            return not self.allows_address(peer)
+        parsed = self._parse_request(ClientCredentials(peer, False, False, None, head))
+        return parsed is None or not self.allows_address(parsed[1].address)
 
     def allows_proxy_header(self, sender: bytes) -> bool:
         """Return whether `proxy_protocol_from` has this address."""

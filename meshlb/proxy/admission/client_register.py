@@ -168,6 +168,17 @@ class ListenerClients:
         take_from_c([each for each in self.native if not getattr(each, "is_idle", False)])
         return list(self._open)
 
+    def busy_clients_from(self, is_wanted: Callable[[bytes], bool]) -> list[Client]:
+        """Like `busy_clients`, but leave out the HTTP connections from unwanted IP addresses."""
+
+        def is_selected(client: object, attribute: str) -> bool:
+            address = getattr(client, attribute, None)  # Only HTTP connections have it.
+            return not isinstance(address, bytes) or is_wanted(address)
+
+        busy = [each for each in self.native if not getattr(each, "is_idle", False)]
+        take_from_c([each for each in busy if is_selected(each, "peer_ip")])
+        return [each for each in self._open if is_selected(each, "client")]
+
     @property
     def total(self) -> int:
         """The number of clients, including tunnels."""

@@ -61,7 +61,13 @@ class NewClientGate:
         self.access_policy = access_policy
         self._rate_limit = rate_limit
         self._clients_max = self._share_of(max_connections)
-        self.checks_address = access_policy.refuses_connections_by_address or rate_limit is not None
+        self.follow_address_rules()
+
+    def follow_address_rules(self) -> None:
+        """Update `checks_address`, because the first block may have begun, or the last ended."""
+        self.checks_address = (
+            self.access_policy.refuses_connections_by_address or self._rate_limit is not None
+        )
 
     def add_unchecked(self, change: int) -> None:
         """Add `change` to the number of clients that await a recheck of their access."""

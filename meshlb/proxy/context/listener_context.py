@@ -42,6 +42,8 @@ from meshlb.proxy.logs.connection_log import opening_request, tunnel_protocol
 from meshlb.proxy.logs.failure_log import FailureLog
 from meshlb.proxy.logs.request_counts import labels_of
 from meshlb.proxy.route_parts.host_path import host_of
+from meshlb.proxy.routing.address_rules import AddressRules, AdmittedAddresses
+from meshlb.proxy.routing.blocked_addresses import BlockedAddresses
 from meshlb.proxy.routing.routes_from_settings import ListenerPools
 from meshlb.proxy.traces.tracers import Tracers
 from meshlb.tunnel.backend_closing import leads_to
@@ -69,6 +71,8 @@ class ListenerContext:
 
     Attributes:
         gate: admits or refuses new clients.
+        blocked: the networks that `meshlb block` has blocked at all listeners.
+        admitted_addresses: the verdicts of `from`, `not_from` and blocks; None if there are none.
         overload_queue: the new clients that wait because the process is overloaded.
         clients: the admitted clients.
         heads: the parsers for the heads (start line and fields) of requests and responses.
@@ -92,7 +96,10 @@ class ListenerContext:
     recorder: RequestRecorder
 
     __slots__ = (
+        "_address_refusal",
         "_forwarded_guard",
+        "admitted_addresses",
+        "blocked",
         "buffers",
         "cache",
         "certificate_expiries",
@@ -130,6 +137,7 @@ class ListenerContext:
         counters: ProxyCounters,
         buffers: BufferLimits,
         forwarded_guard: ForwardedGuard,
+        blocked: BlockedAddresses,
         share_of: Callable[[int], int],
     ) -> None:
         """Start without clients. Call `apply` next.
@@ -144,6 +152,7 @@ class ListenerContext:
         self.counters = counters
         self.buffers = buffers
         self._forwarded_guard = forwarded_guard
+        self.blocked = blocked
         self.stick_table = table
         self.table_ahead_s = table_ahead_s
         self.listener_counters = listener_counters = counters.listeners.setdefault(
@@ -211,6 +220,20 @@ class ListenerContext:
         if self.recorder.connection_log.is_on and not had_log:
             self._log_open_tunnels()
         self.cache.apply(settings, pools)
+        self._address_refusal = pools.address_refusal
+        self.renew_address_rules()
+
+    def renew_address_rules(self) -> None:
+        """Judge addresses by the present settings and blocks, and drop all cached verdicts."""
+        self.admitted_addresses: AdmittedAddresses | None = None
+        rules = None
+        if self.blocked or self.settings.has_address_lists:
+            admitted = AdmittedAddresses(self.settings, self.blocked, self.forwarding.hides_clients)
+            self.admitted_addresses = admitted
+            if self._address_refusal is not None:
+                rules = AddressRules(admitted, self._address_refusal)
+        self.routes.address_rules = rules
+        self.cache.decisions.use_address_rules(rules)
 
     def _leave_fast_path(self) -> None:
         """Take all requests back from the C fast path, while the old parsers can read them."""

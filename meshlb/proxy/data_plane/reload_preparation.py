@@ -48,6 +48,7 @@ from meshlb.proxy.listeners.udp import UdpListener
 from meshlb.proxy.listeners.udp_ports import FlowPorts
 from meshlb.proxy.logins.password_check import Users
 from meshlb.proxy.logs.access_log import AccessLogs
+from meshlb.proxy.routing.blocked_addresses import BlockedAddresses
 from meshlb.proxy.routing.routes_from_settings import ListenerPools
 from meshlb.proxy.traces.tracers import Tracers
 from meshlb.records import dataclass
@@ -193,6 +194,7 @@ class DataPlaneFactory(PoolContext):
     tracers: Tracers
     buffers: BufferLimits
     forwarded_guard: ForwardedGuard
+    blocked: BlockedAddresses
     role: ProcessRole
     on_failure: Callable[[Backend], None]
     identify_backend: Callable[[Pool, UnknownBackend], None]
@@ -392,6 +394,7 @@ class DataPlaneFactory(PoolContext):
             tracers=self.tracers,
             buffers=self.buffers,
             forwarded_guard=self.forwarded_guard,
+            blocked=self.blocked,
             table=self.table,
             table_ahead_s=self.table_ahead_s(),
             counters=self.counters,

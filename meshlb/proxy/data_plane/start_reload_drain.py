@@ -53,6 +53,7 @@ from meshlb.proxy.admission.client_register import CUT_LINGER_S, ClientRegister,
 from meshlb.proxy.buffers.memory_and_disk_limits import BufferLimits, check_directory
 from meshlb.proxy.context.pins_during_upgrade import PinsDuringUpgrade
 from meshlb.proxy.data_plane.access_review import AccessReview
+from meshlb.proxy.data_plane.block_review import BlockReview
 from meshlb.proxy.data_plane.cutting_off import CutOffs
 from meshlb.proxy.data_plane.listener_resources import ListenerResources
 from meshlb.proxy.data_plane.reload_preparation import (
@@ -73,6 +74,7 @@ from meshlb.proxy.listeners.listener_set import Listener, ListenerSet
 from meshlb.proxy.listeners.sockets_in_reload import find_sockets, is_bound
 from meshlb.proxy.logs.access_log import AccessLogs, check_log_files
 from meshlb.proxy.route_parts.limit_identities import limit_identities
+from meshlb.proxy.routing.blocked_addresses import BlockedAddresses
 from meshlb.proxy.routing.routes_from_settings import ListenerPools
 from meshlb.proxy.traces.tracers import Tracers
 from meshlb.tunnel.backend_closing import BackendClosing, IsLeaving
@@ -118,6 +120,7 @@ class DataPlane:
         stick_table: the stick table, which all parts share.
         clients: all connections, UDP flows and tunnels.
         access_review: rechecks connected clients when access rules change.
+        blocked, block_review: the networks that `meshlb block` has blocked, and what changes them.
         cut_offs: resets the connections to a backend after a failover.
         room_connections: finds and closes the connections of rooms.
         stats: the counters for the metrics.
@@ -168,6 +171,8 @@ class DataPlane:
         self._counters = ProxyCounters()
         self.rate_limits = Limits()
         self.forwarded_guard = ForwardedGuard(lambda: reactor.now, self._forget_identified_clients)
+        self.blocked = BlockedAddresses()
+        self.blocked.exempt_proxies_of(settings.listeners)
         self.round_robin_offset = 0
         # This wrapper passes calls on to `table`, or queues them while an upgrade has closed it.
         self.stick_table = PinsDuringUpgrade(table, table_now)
@@ -184,6 +189,7 @@ class DataPlane:
             tracers=Tracers(self._counters),
             buffers=BufferLimits(settings.node.buffers, self._counters.buffers, role.buffer_usage),
             forwarded_guard=self.forwarded_guard,
+            blocked=self.blocked,
             role=role,
             table=self.stick_table,
             table_now=self.stick_table.now,
@@ -276,6 +282,7 @@ class DataPlane:
         self.access_review = AccessReview(
             self.listeners, self.clients, self._resources, lambda: self._settings
         )
+        self.block_review = BlockReview(self.blocked, self.listeners, self.clients)
         self.cut_offs = CutOffs(
             self._reactor, self.clients, decides_failovers=self._role.resolves_names
         )
@@ -357,6 +364,7 @@ class DataPlane:
                 # after one, `Contained` skips the rest of its block, and `call_until_done` retries.
                 self._nursery.start_soon(keep_running, "rebalancing", self.surplus_closing.run)
                 self._nursery.start_soon(keep_running, "draining", self.backend_closing.run)
+                self._nursery.start_soon(keep_running, "access rules", self.block_review.run)
                 # The census looks for tunnels that are at another backend than their room's pin
                 # names.
                 self._nursery.start_soon(keep_running, "rooms", self.room_connections.census.run)
@@ -539,6 +547,7 @@ class DataPlane:
 
         old_settings = self._settings
         self._settings = change.settings
+        self.blocked.exempt_proxies_of(change.settings.listeners)
         self._access_logs.hold_pipes(change.settings)
         change.limit_plan.apply()
         self._factory.buffers.settings = change.settings.node.buffers

@@ -31,6 +31,7 @@ from meshlb.native import c_struct
 from meshlb.net.memory_order import ordered
 from meshlb.proxy.plans.facts import FACT_READERS, Fact, Piece, cache_key_template, fact_of_rule
 from meshlb.proxy.plans.steps import Count
+from meshlb.proxy.routing.address_rules import AddressRules, AdmittedAddresses
 from meshlb.proxy.routing.route import Route
 from meshlb.proxy.routing.route_matching import PathTable
 from meshlb.proxy.routing.routes_from_settings import ListenerPools
@@ -299,7 +300,8 @@ class Decisions:
         restricts_access: some routes refuse requests, or require a login or a client certificate.
         cookie_names: the names of the load-balancer cookies; see `pack_cookie_names`. At a listener
             with Kubernetes sites, it maps each Host field to these names.
-        has_address_rules: the listener has `from` or `not_from`.
+        has_address_rules: the listener has `from` or `not_from`, or some address is blocked.
+        admitted_addresses: the verdicts of these rules; None without any.
         has_trusted_proxies: the listener has `trusted_proxies`, or expects some.
         keeps_only_plain_names: the listener has `drop_underscore_headers`.
     """
@@ -313,6 +315,7 @@ class Decisions:
     hosts: dict[bytes, tuple[PathTable, ...]]
     restricts_access: bool
     cookie_names: bytes | _CookieNamesByHost
+    admitted_addresses: AdmittedAddresses | None
     has_address_rules: bool
     has_trusted_proxies: bool
     head_bytes_max: int
@@ -320,6 +323,7 @@ class Decisions:
 
     __slots__ = (
         "_ordered_counters",
+        "admitted_addresses",
         "callback_results",
         "change_counters",
         "cookie_names",
@@ -363,12 +367,17 @@ class Decisions:
         routes = pools.routes
         self.sole_route = routes.sole_route
         self.hosts = routes.hosts
-        self.has_address_rules = routes.address_rules is not None
+        self.use_address_rules(routes.address_rules)
         self.restricts_access = routes.restricts_access
         self.not_found_route = routes.not_found_route
         self.cookie_names = (
             _CookieNamesByHost(pools) if pools.has_sites else pack_cookie_names(pools.cookie_names)
         )
+
+    def use_address_rules(self, rules: AddressRules | None) -> None:
+        """Have the C code judge each request by `rules`; no cached decision depends on them."""
+        self.has_address_rules = rules is not None
+        self.admitted_addresses = None if rules is None else rules.admitted
 
     def look_up_session(self, key: bytes, now: float) -> KnownSession | None:
         """Return the cached session for `key`; None if there is none, or if it is stale.

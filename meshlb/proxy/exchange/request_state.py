@@ -387,9 +387,9 @@ class RequestState:
         return routes.select_route(request, client=client.address, secure=client.secure)
 
     def is_address_refused(self, request: RequestHead) -> bool:
-        """Return whether the listener's `from` or `not_from` refuses the client of `request`."""
+        """Return whether the listener's address rules refuse the client of `request`."""
         rules = self.context.routes.address_rules
-        return rules is not None and not rules.admit(self.client_of(request).address)
+        return rules is not None and not rules.admitted[self.client_of(request).address]
 
     def current_route(self, request: RequestHead) -> CurrentRoute[Pool]:
         """Return where the settings now send `request`, and whether that differs from `route`."""

@@ -168,17 +168,6 @@ Until it has run, the C code takes the connection's peer for the client.
 """
 
 
-def is_address_admitted(plan_request: CallbackRequest) -> CallbackResult:
-    """Decide whether the listener's `from` and `not_from` admit the client."""
-    rules = plan_request.context.routes.address_rules
-    return ALWAYS_VALID, rules is None or rules.admit(plan_request.client.address)
-
-
-IS_ADDRESS_ADMITTED: Final = PlanCallback(
-    cache_key_template(b"@address", [Piece(Fact.ADDRESS)]), is_address_admitted
-)
-
-
 def choose_route(plan_request: CallbackRequest) -> CallbackResult:
     """Choose the route of a request for which the C code cannot search the routes itself.
 

@@ -101,6 +101,12 @@ class StreamListener:
 
     # Changes of the access rules
 
+    def follow_blocks(self) -> None:
+        """Judge new clients and requests by the present blocks."""
+        self.context.renew_address_rules()
+        self.context.gate.follow_address_rules()
+        self.protocol_choice.follow_address_rules()
+
     def recheck_access(
         self, clients: Sequence[Client | NativeClient], tunnels: Sequence[Tunnel | NativeClient]
     ) -> None:

@@ -98,25 +98,33 @@ class ProtocolChoice(ClientSetup):
         self._tcp_plan = tcp_plan = TcpPlan(
             context, self._on_connect_failed_in_c, self._find_target
         )
-        can_use_tcp_plan = (
+        self._can_use_tcp_plan = (
             self._reactor.fast_path is not None
             and settings.protocol == "tcp"
             and not (settings.sni or tls or self._key_readers)
             and isinstance(pools.target, Pool)
             and tcp_plan.use_pool(pools.target)
         )
+        self._http_plan = HttpOpening(context, tls, self) if self._can_use_http_plan() else None
+        self.follow_address_rules()
 
+    def follow_address_rules(self) -> None:
+        """Decide whether C gets new connections at once, or only after checks in Python."""
+        context = self._context
+        settings = context.settings
         # If a PROXY header or the client's address has to be checked, Python does that first, and
         # `_admit` passes the connection to C. Otherwise C gets it directly, by `opening_plan`.
         needs_python_check = settings.proxy_protocol or context.gate.checks_address
-        self._uses_tcp_plan_after_checks = can_use_tcp_plan and needs_python_check
-        context.clients.opening_plan = (
-            tcp_plan if can_use_tcp_plan and not needs_python_check else None
-        )
+        if self._can_use_tcp_plan:
+            # The plan looks for blocks itself, so that they slow no other client.
+            self._tcp_plan.follow_blocks()
+            needs_python_check = bool(
+                settings.proxy_protocol or settings.has_address_lists or settings.limit
+            )
+        self._uses_tcp_plan_after_checks = self._can_use_tcp_plan and needs_python_check
+        plan = self._tcp_plan if self._can_use_tcp_plan else self._http_plan
+        context.clients.opening_plan = None if needs_python_check else plan
         context.clients.accept_credit = 0  # C accepts no client until the limits are rechecked.
-        self._http_plan = HttpOpening(context, tls, self) if self._can_use_http_plan() else None
-        if self._http_plan and not needs_python_check:
-            context.clients.opening_plan = self._http_plan
 
     def forget_plans(self) -> None:
         """Drop the cached plans for single backends; each is made again when it is needed."""

@@ -7,6 +7,7 @@ pin, begins in Python and moves to C once it has a backend. If C fails to connec
 takes over, because only Python retries.
 """
 
+import math
 from collections.abc import Callable, Hashable
 from copy import copy
 from functools import lru_cache
@@ -230,6 +231,13 @@ class TcpPlan:
         self._is_sticky = any(rule.by == StickyBy.SOURCE_IP for rule in pool.settings.sticky)
         return True
 
+    def follow_blocks(self) -> None:
+        """Leave the clients of the present blocks to Python, which refuses them."""
+        context = self.context
+        self.choose = self._choose_if_admitted if context.blocked else self._choose
+        if context.blocked:  # C does not call `choose` for an address with a cached session.
+            context.cache.decisions.sessions.shrink(math.inf)
+
     def forget_plans(self) -> None:
         """Drop the cached plans, which keep their backends in memory."""
         self.pinned_plans.clear()
@@ -253,6 +261,12 @@ class TcpPlan:
             return None
         ttl_s, rule_label = (None, "") if rule is None else (rule.ttl_s, rule.label)
         return self._plans(self, pool, backend, ttl_s, rule_label)
+
+    def _choose_if_admitted(
+        self, client: bytes
+    ) -> tuple[TcpTunnelPlan, SessionKey | None, Decision[Backend]] | None:
+        admitted = self.context.admitted_addresses
+        return self._choose(client) if admitted is None or admitted[client] else None
 
     def _choose(
         self, client: bytes
@@ -283,7 +297,11 @@ class TcpPlan:
         self, client: bytes, pool: Pool, decision: Decision[Backend], plan: TcpTunnelPlan
     ) -> None:
         """Cache a sticky `decision`, so that C can use it for the next connections of `client`."""
-        if self._is_sticky and self.context.cache_decision(client, pool, decision, plan.backend):
+        context = self.context
+        # The client may have been blocked while it waited for its decision.
+        if not self._is_sticky or not context.gate.access_policy.allows_address(client):
+            return
+        if context.cache_decision(client, pool, decision, plan.backend):
             cache(self.pinned_plans, plan.backend, plan, PLANS_MAX)
 
     def abort(self) -> None:

@@ -20,6 +20,7 @@ import math
 import socket
 from collections import Counter, OrderedDict
 from collections.abc import Collection, Sequence
+from typing import Any
 
 import trio
 
@@ -176,6 +177,27 @@ class UdpListener:
             ),
         )
         self._plan.apply()
+
+    def follow_blocks(self) -> None:
+        """Judge new flows by the present blocks."""
+        self.context.renew_address_rules()
+        self.context.gate.follow_address_rules()
+        self._plan.follow_address_rules()
+
+    async def end_blocked_flows(self) -> None:
+        """End the flows of blocked addresses; the others stay in the C code."""
+
+        def is_blocked(key: Any) -> bool:
+            if (flow := self._flows.get(key)) is None:
+                return False
+            source = flow.source if isinstance(flow, UdpFlow) else unpack_address_pair(key)[0]
+            return self.context.blocked.has(source[0].encode())
+
+        keys = await filter_in_batches(self._flows, is_blocked)
+        flows = [self._flows[key] for key in keys if key in self._flows]
+        take_from_c([flow for flow in flows if not isinstance(flow, UdpFlow)])
+        self.reactor.update_time()
+        self.recheck_access([self._flows.get(key) for key in keys], ())
 
     def recheck_access(self, clients: Sequence[object], tunnels: Sequence[object]) -> None:
         """End the flows among `clients` that the access rules now refuse; UDP has no tunnels."""

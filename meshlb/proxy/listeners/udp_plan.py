@@ -284,9 +284,8 @@ class UdpPlan:
         self.idle_s = listener.timeouts.idle_s
         self.recheck_s = listener.recheck_s
         self.is_logged = context.recorder.connection_log.is_on
-        self.checks_address = context.gate.checks_address
+        self.follow_address_rules()
         self.rate = listener.pools.connection_limit
-        self.admitted_addresses = BriefCache()
         self.is_split = not isinstance(target, Pool)
 
         if self.picks is not None:  # Return unused choices, so that the balancer keeps its order.
@@ -299,6 +298,11 @@ class UdpPlan:
             plan.pool = listener.pools.by_name.get(plan.pool.name, plan.pool)
             plan.is_sticky = plan.backend.configured_backend.is_sticky
             plan.is_transparent = plan.pool.settings.transparent
+
+    def follow_address_rules(self) -> None:
+        """Have Python judge the next flow of each address, if there are any rules."""
+        self.checks_address = self.context.gate.checks_address
+        self.admitted_addresses = BriefCache()
 
     def plan_for(self, pool: Pool, backend: Backend) -> FlowPlan:
         """Return the plan for a flow that the C code is about to get."""

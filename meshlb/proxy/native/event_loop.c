@@ -505,6 +505,7 @@ static PyMethodDef FastPath_methods[] = {
     {"connect", (PyCFunction)FastPath_connect, METH_VARARGS, NULL},
     {"client_fd_of", (PyCFunction)FastPath_client_fd_of, METH_O, NULL},
     {"route_of", (PyCFunction)FastPath_route_of, METH_O, NULL},
+    {"origin_of", (PyCFunction)FastPath_origin_of, METH_O, NULL},
     {"key_of", (PyCFunction)FastPath_key_of, METH_O, NULL},
     {"relay", (PyCFunction)FastPath_relay, METH_VARARGS, NULL},
     {"_after_claim", (PyCFunction)FastPath_after_claim, METH_VARARGS, NULL},

@@ -157,7 +157,6 @@ LIMITS(DECLARE_LIMIT)
     OBJECT(response_head, "proxy.fast_path.callbacks") \
     OBJECT(LOG_DROPPED_UPGRADE, "proxy.fast_path.callbacks") \
     OBJECT(IDENTIFY_CLIENT, "proxy.fast_path.callbacks") \
-    OBJECT(IS_ADDRESS_ADMITTED, "proxy.fast_path.callbacks") \
     OBJECT(CHOOSE_ROUTE, "proxy.fast_path.callbacks") \
     OBJECT(create_request_counters, "proxy.fast_path.callbacks") \
     OBJECT(take_sample, "proxy.fast_path.callbacks") \

@@ -136,8 +136,8 @@ class RouteTable:
             cached.
         restricts_access: some routes refuse requests, require a login or a certificate, or leave
             some clients without a route. All readings of a path then have to be checked.
-        address_rules: the listener's `from` and `not_from`, which come before all routes; None if
-            it has neither.
+        address_rules: `from`, `not_from` and blocks, which come before all routes; None if
+            the listener has none.
         certificate_checks: the client-certificate checks by host; None: all hosts have the same.
         https_targets: the listeners to which redirects to HTTPS may lead; None if the table
             belongs to no listener.
@@ -303,7 +303,7 @@ class RouteTable:
         """
         route = self.select_if_admitted(request, client=client, secure=secure)
         rules = self.address_rules
-        if rules is None or route.is_for_any_address or rules.admit(client):
+        if rules is None or route.is_for_any_address or rules.admitted[client]:
             return route
         return rules.refusal
 

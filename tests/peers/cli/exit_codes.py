@@ -57,6 +57,7 @@ RESTORE = "restore {top}/saved --key-file {top}/key"
 ORDERS = (
     *("drain s1", "maintenance s1", "ready s1", "weight s1 2", "split app=1 next=2"),
     *("unpin --pool app alice", "mute disk", "unmute disk", "reload"),
+    *("block 192.0.2.9", "unblock 192.0.2.9"),
 )
 
 

@@ -123,7 +123,7 @@ def test_only_staff_get_past_the_maintenance_page(tmp_path: Path) -> None:
         with client_of(node, OFFICE) as office:
             assert office.get("/").text == "`shop` gets `/`"
         explained = meshlb(node, "explain", "--url", "http://blog.example/", "--from", BLOCKED)
-        assert "refused, because of `from` or `not_from`" in explained.stdout
+        assert "refused, because of `from`, `not_from` or `meshlb block`" in explained.stdout
         assert "pool blog" in meshlb(node, "explain", "--url", "http://blog.example/").stdout
 
 

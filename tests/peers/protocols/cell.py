@@ -158,9 +158,16 @@ class Cell:
     def is_refused(self, address: str = "") -> bool:
         try:
             with self.connect(address) as client:
-                if self.kind is Udp:
-                    client.sock.settimeout(SILENCE_S)
-                client.ask()
+                return self.is_cut(client)
+        except OSError:
+            return True
+
+    def is_cut(self, client: Client) -> bool:
+        """Return whether a connected client gets no answer from a backend."""
+        try:
+            if self.kind is Udp:
+                client.sock.settimeout(SILENCE_S)
+            client.ask()
         except OSError:
             return True
         return False
@@ -177,12 +184,12 @@ class Cell:
         assert done.returncode == 0, f"meshlb {' '.join(words)}: {done.stdout}{done.stderr}"
         return done.stdout
 
-    def order(self, path: str, **body: object) -> None:
+    def order(self, path: str, method: str = "PUT", **body: object) -> None:
         """Make a change through the admin API, and repeat it until all processes have it."""
 
         def is_confirmed() -> bool:
             with _operators:
-                status, answer = self.node.ask(path, method="PUT", body=body)
+                status, answer = self.node.ask(path, method=method, body=body)
             assert status == 200, answer
             return not answer["unconfirmed"]
 

@@ -111,6 +111,25 @@ def addresses(cell: Cell) -> Story:
     wait_until(lambda: cell.outcomes(reason=reason) >= 2, f"refusals are counted as {reason}")
 
 
+def blocks(cell: Cell) -> Story:
+    blocked = new_address()
+    cell.go_direct()
+    yield
+    connected, other = cell.connect(blocked), cell.connect()
+    connected.ask()
+    other.ask()
+    cell.order("/v1/blocks", method="POST", addresses=[blocked], for_s=3_600)
+    assert cell.is_refused(blocked), "a blocked client was served"
+    wait_until(lambda: cell.is_cut(connected), "the blocked client's connection is refused")
+    # In this thread, Python's `ssl` would report the reset once more, for the wrong connection.
+    with ThreadPoolExecutor(1) as thread:
+        thread.submit(other.ask).result()
+    yield
+    assert cell.is_refused(blocked), "a blocked client was served after the upgrade"
+    cell.run("unblock", blocked)
+    cell.visit(blocked)
+
+
 def rate_limit(cell: Cell) -> Story:
     allowed, greedy = 10, new_address()
     unit = "requests" if cell.kind in (Http, WebSocket, Forward) else "connections"

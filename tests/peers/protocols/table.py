@@ -41,6 +41,7 @@ PARENTS = {Forward: "parents"}
 ROWS = (
     Row("[access log](monitoring/requests.md#connections-and-tunnels)", checks.access_log),
     Row("[`from`, `not_from`](configuration.md#listenerfrom)", checks.addresses),
+    Row("[`block`](blocking.md)", checks.blocks),
     Row(
         "[rate limit](guarantees.md#limits)",
         checks.rate_limit,

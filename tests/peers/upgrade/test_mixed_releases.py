@@ -8,7 +8,9 @@ import pytest
 from tests.peers.cluster.rate_limits import LIMIT, ROUTES, ask, let_in_before_it_knows
 from tests.peers.conftest import StartBackends
 from tests.peers.harness.child import REPOSITORY, wait_until
+from tests.peers.harness.commands import meshlb
 from tests.peers.harness.history import LATEST_RELEASE, RELEASES, compiled
+from tests.peers.harness.http import fetch
 from tests.peers.harness.mesh import Mesh, Node, Plan, new_secret
 from tests.peers.harness.ports import free_port
 from tests.peers.harness.sessions import ask_anybody
@@ -71,3 +73,28 @@ def test_a_restarted_node_gets_the_counts_of_limits_once_from_the_other_release(
     node.terminate()
     mesh.start_again([node])
     assert LIMIT - 20 <= let_in_before_it_knows(node.door) < LIMIT
+
+
+def test_a_block_names_the_older_member_which_enforces_it_after_its_upgrade(
+    start_backends: StartBackends, tmp_path: Path
+) -> None:
+    plan = Plan(backends=start_backends("plain", 1), workers=0, secret=new_secret())
+    mesh = Mesh(tmp_path, plan, size=2)
+    newer, older = mesh.nodes
+    older.cwd = compiled(RELEASES[LATEST_RELEASE])
+    mesh.start()
+
+    def statuses() -> list[int]:
+        return [asyncio.run(fetch(door, source="127.1.0.9")).status for door in mesh.doors]
+
+    done = meshlb(newer, "block", "127.1.0.9")
+    assert done.returncode == 4
+    assert "lb-2, as its release cannot enforce blocks" in done.stderr
+    assert "not acknowledged" not in done.stdout
+    assert "lb-2 cannot enforce blocks" in meshlb(newer, "block").stderr
+    assert statuses() == [403, 200]
+
+    older.terminate()
+    older.cwd = REPOSITORY
+    mesh.start_again([older])
+    assert statuses() == [403, 403]

@@ -24,7 +24,9 @@ PORT: Final = 7946
 Direction = Literal["up", "down"]
 """From the last release to today's program, or back."""
 
-LAST_RELEASE: Final = replace(OUR_VERSIONS, features=OUR_VERSIONS.features & ~Feature.MOVES)
+LAST_RELEASE: Final = replace(
+    OUR_VERSIONS, features=OUR_VERSIONS.features & ~(Feature.MOVES | Feature.BLOCKS)
+)
 """What 0.10.0 announces."""
 
 DOWN_S: Final = 0.8

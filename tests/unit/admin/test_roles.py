@@ -41,9 +41,9 @@ def test_every_route_is_declared_once_with_the_role_of_its_row() -> None:
 
 def test_no_other_route_is_open_to_a_lesser_role() -> None:
     """The table is generated, so it would follow a mistake. These are the last words of paths."""
-    read = """events explain findings heals history impact keys listeners members metrics mutes pins
-        pools rebalance remainder results rollout routes splits status traffic"""
-    steer = "move pins probe rebalance rollout state test weight {split} {target}"
+    read = """blocks events explain findings heals history impact keys listeners members metrics
+        mutes pins pools rebalance remainder results rollout routes splits status traffic"""
+    steer = "blocks lift move pins probe rebalance rollout state test weight {split} {target}"
     for role, words in (("read", read), ("steer", steer)):
         assert {it.path.split("/")[-1] for it in ROUTES if it.role == role} == set(words.split())
     assert {it.method for it in ROUTES if it.role == "read"} == {"GET"}

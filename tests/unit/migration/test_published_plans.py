@@ -58,6 +58,7 @@ def plans_to_pools(settings: Settings, reactor: Reactor, nursery: trio.Nursery) 
             counters=plane._counters,
             buffers=plane._factory.buffers,
             forwarded_guard=plane.forwarded_guard,
+            blocked=plane.blocked,
             share_of=plane._role.share_of,
         )
         context.apply(listener, pools, address=listener.bind, has_tls=listener.tls is not None)

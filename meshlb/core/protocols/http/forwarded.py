@@ -217,6 +217,12 @@ class Forwarding:
             self._direct_clients.keep(key, facts, CLIENTS_MAX)
         return facts
 
+    def hides_clients(self) -> bool:
+        """Return whether the settings do not fit a proxy, so that all its clients are unknown."""
+        if self._client_header is None:
+            return self._guard.has_listener(self._listener)
+        return not self._trusted
+
     def is_trusted(self, client: bytes) -> bool:
         """Return whether `client` is a trusted proxy; False for a text that is not an address."""
         if not self._trusted:

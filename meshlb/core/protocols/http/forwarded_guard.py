@@ -51,6 +51,10 @@ class ForwardedGuard:
         """Return whether one of the `proxies` is listed."""
         return bool(self._seen_at) and any((listener, each) in self._seen_at for each in proxies)
 
+    def has_listener(self, listener: str) -> bool:
+        """Return whether any proxy of `listener` is listed."""
+        return any(name == listener for name, _ in self._seen_at)
+
     def observe(self, listener: str, proxy: bytes, header: bytes) -> None:
         """Record that `proxy` has named a client in `header`, and not in the other one."""
         key = listener, bytes(proxy)  # A `TlsClient` would keep its certificate alive.

@@ -336,6 +336,7 @@ static PyMethodDef HttpClient_methods[] = {
 
 static PyMemberDef HttpClient_members[] = {
     {"fd", T_INT, offsetof(HttpClient, fd), READONLY, NULL},
+    {"peer_ip", T_OBJECT, offsetof(HttpClient, address), READONLY, NULL},
     {NULL, 0, 0, 0, NULL},
 };
 

@@ -487,6 +487,12 @@ FastPath_client_fd_of(FastPath *Py_UNUSED(self), PyObject *tunnel)
 }
 
 PyObject *
+FastPath_origin_of(FastPath *Py_UNUSED(self), PyObject *tunnel)
+{
+    return Py_NewRef(is_open_relay(tunnel) ? ((Relay *)tunnel)->origin : Py_None);
+}
+
+PyObject *
 FastPath_key_of(FastPath *Py_UNUSED(self), PyObject *tunnel)
 {
     return Py_NewRef(is_open_relay(tunnel) ? ((Relay *)tunnel)->key : Py_None);

@@ -75,10 +75,11 @@ int close_end(FastPath *self, RelayEnd *end, int with_reset);
 /* Releases the Python objects of a relay that is being freed. */
 void clear_relay(Native *client);
 
-/* Methods of `FastPath`. The first two return the client's descriptor and the session key of a
- * relay. The third takes over a tunnel whose two connections Python has set up. See
+/* Methods of `FastPath`. The first three return the client's descriptor, the origin and the session
+ * key of a relay. The last takes over a tunnel whose two connections Python has set up. See
  * `net/reactor.py`.
  */
 PyObject *FastPath_client_fd_of(FastPath *self, PyObject *tunnel);
+PyObject *FastPath_origin_of(FastPath *self, PyObject *tunnel);
 PyObject *FastPath_key_of(FastPath *self, PyObject *tunnel);
 PyObject *FastPath_relay(FastPath *self, PyObject *args);

@@ -112,7 +112,9 @@ PyObject *
 find_plan(FastPath *self, Facts *facts, Span authority)
 {
     if (decisions_of(facts)->has_address_rules) {
-        PyObject *decision = get_decision(self, facts, IS_ADDRESS_ADMITTED_OBJECT);
+        /* For an address that is not cached, this calls Python, which needs no clock for it. */
+        PyObject *admitted = decisions_of(facts)->admitted_addresses;
+        PyObject *decision = PyObject_GetItem(admitted, address_of(facts));
         if (decision == NULL)
             return NULL;
         int is_admitted = decision == Py_True;

@@ -19,6 +19,7 @@
     F(dict, hosts) /* The routes to search for each Host field. */ \
     F(bool, restricts_access) /* Some routes refuse requests, or require a login. */ \
     F(object, cookie_names) /* The names of this proxy's cookies, for all hosts or by host. */ \
+    F(object, admitted_addresses) /* With address rules, the verdict on each address. */ \
     F(bool, has_address_rules) /* The listener refuses clients by their address. */ \
     F(bool, has_trusted_proxies) /* Some clients are trusted proxies. */ \
     F(bool, keeps_only_plain_names) /* Python drops fields such as `X_User`. */ \

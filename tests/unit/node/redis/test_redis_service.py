@@ -30,7 +30,7 @@ async def test_a_disabled_redis_service_has_no_clients_and_no_status() -> None:
 
 
 async def test_remote_clients_are_counted_apart_and_through_an_upgrade() -> None:
-    gates = [RedisGate(Mock(), Mock()) for _ in range(2)]
+    gates = [RedisGate(Mock(), Mock(), Mock()) for _ in range(2)]
     gates[0]._rate_limit = None
     for client in ("127.0.0.1", "::1", "::ffff:127.0.0.1", "", "10.0.0.7"):
         assert gates[0].is_within_rate(client)

@@ -8,6 +8,7 @@ import pytest
 from meshlb.config.schema import ListenerSettings
 from meshlb.net.tls.to_clients import TlsProof
 from meshlb.proxy.admission.access_policy import GRACE_S, AccessPolicy, ClientCredentials, Farewell
+from meshlb.proxy.routing.address_rules import AdmittedAddresses
 
 HEAD = b"GET / HTTP/1.1\r\nHost: a\r\n\r\n"
 WEBSOCKET = HEAD[:-2] + b"Upgrade: websocket\r\nSec-WebSocket-Version: 13\r\n\r\n"
@@ -29,9 +30,9 @@ def test_an_admission_reaches_another_process_unchanged(head):
 def review(options: dict[str, Any], presented: dict[str, Any], rule: str) -> str:
     """Return what a listener with `options` does to a tunnel to the pool `app`."""
     settings = ListenerSettings.model_construct(**{"protocol": "tcp", "pool": "app", **options})
-    access_policy = AccessPolicy(
-        SimpleNamespace(settings=settings), settings.tls, PASSED_THROUGH.get
-    )
+    admitted = AdmittedAddresses(settings) if settings.has_address_lists else None
+    context = SimpleNamespace(settings=settings, admitted_addresses=admitted)
+    access_policy = AccessPolicy(context, settings.tls, PASSED_THROUGH.get)
     has_rules = "from_" in options or "not_from" in options
     assert access_policy.refuses_connections_by_address == has_rules
     done = []
