@@ -3,7 +3,7 @@
 A push is a two-phase commit, which `meshlb.node.config.pushing` coordinates. Each node tries out
 the proposed file: it prepares a reload, and votes. The decision is stored in a replicated value,
 that is, a record on which a majority agrees. A node keeps what it has prepared until then, so that
-all nodes switch at the same time.
+all nodes switch at the same time. `applying` does the work on the disk.
 
 The record has a number, and the content of each shared file. Each node compares it with the last
 push that it has applied (`applied_push`), at its start, after a reload, and at intervals:
@@ -22,8 +22,7 @@ Spec: protocol/spec/broadcast.md, B19 to B21, B121, and B170 to B172.
 
 import enum
 import hmac
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
-from contextlib import asynccontextmanager, nullcontext
+from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 from typing import Final, NamedTuple, Protocol
@@ -37,25 +36,21 @@ from meshlb.cluster.mesh import Mesh
 from meshlb.cluster.secrets import LOCKED_DOWN_MESSAGE
 from meshlb.cluster.values.replicated_values import ReplicatedValues
 from meshlb.config import Settings
-from meshlb.config.dns_command import check_push
-from meshlb.config.drafts import DraftPath, Drafts, FileChange
-from meshlb.config.file import ConfigFile, why_not_written
-from meshlb.config.loader import load, read_content
+from meshlb.config.drafts import Drafts
+from meshlb.config.file import ConfigFile
 from meshlb.config.named_files import NamedFiles, read_named_files
 from meshlb.core.configuration import common_file
 from meshlb.core.configuration.common_file import MAIN_FILE_LABEL, AgreedFile, PushedFile
 from meshlb.core.consensus.value import OWN_KEYS, Value
 from meshlb.errors import ConfigError, NoMajorityError, StoreError, ValuesError
-from meshlb.files.disk_threads import in_own_thread
 from meshlb.hooks import LateBound, Notification
 from meshlb.model import NodeName
 from meshlb.net.containment import keep_running, run_once
 from meshlb.node.config.applied_push import PushRecord
+from meshlb.node.config.applying import PushApplier, in_push_thread
 from meshlb.node.config.comparison import REDIS_PASSWORD, Digests, TableComparison
 from meshlb.node.config.file_reports import FileReports, FilesReport, OtherFile, other_files
 from meshlb.node.config.push_effects import EFFECTS, PushEffects, effects_of
-from meshlb.node.config.pushed_files import attachment_writes, missed_attachment_writes
-from meshlb.node.config.pushed_includes import edited_since, include_changes_for
 from meshlb.node.config.reloading import COMPONENT, PartlyAppliedError, Reloader, as_config_errors
 from meshlb.node.config.stored_push import migrated_push
 from meshlb.wire.topics import Topic
@@ -109,11 +104,7 @@ SKIPPED_MESSAGE: Final = "too few live members still run it, so this node keeps 
 Release 0.10.0 compares this text too.
 """
 
-THREADS_MAX: Final = 4
-"""How many threads pushes may hold; on a disk that hangs, each holds one."""
-
 _log = structlog.get_logger("meshlb.configuration")
-_in_thread: Final = partial(in_own_thread, limiter=trio.CapacityLimiter(THREADS_MAX))
 
 
 class FileVote(enum.IntEnum):
@@ -218,7 +209,13 @@ class PushParticipant:
         self._values = values
         self._reloader = reloader
         self._record = push_record
-        self._backup_folder = backup_folder
+        self._applier = PushApplier(
+            file,
+            reloader,
+            push_record,
+            backup_folder=backup_folder,
+            refuse_in_lockdown=self._refuse_in_lockdown,
+        )
         self._mesh = mesh
         if not push_record.load():
             # Without a record, a note that secrets were stolen makes the last push unverified.
@@ -226,8 +223,6 @@ class PushParticipant:
         self._update_unverified()
         self._faults: tuple[str, ...] = ()
         """Why this node does not use the pushed file; see `RunningConfig.faults`."""
-        self._is_only_saved = False
-        """Whether the files of a push are on disk, but have not been loaded since."""
         self._reported = RunningConfig()
         """The `running_config` that all members were told last."""
         self._migrated: PushedFile | None = None
@@ -238,10 +233,6 @@ class PushParticipant:
         """This node's latest reply to each recent proposal, by the id of the push."""
         self._effects = PushEffects()
         """What the proposal that was loaded last would change at this node."""
-        self._drafts_lock = trio.Lock()
-        """Held while drafts exist: the new contents of files, written next to them before the
-        decision.
-        """
         self._push_lock = trio.Lock()
         """Held from reading the record until the push is applied, so that pushes stay in order."""
         self._wakeup = trio.Event()
@@ -453,7 +444,7 @@ class PushParticipant:
         self._update_unverified()
         self.file.mark_applied()
         self.compare_tables()
-        self._is_only_saved = False
+        self._applier.is_only_saved = False
         self._faults = ()
         self._broadcast_running()
         self.wake()  # Whatever kept this node from applying the last push may be gone.
@@ -477,6 +468,11 @@ class PushParticipant:
             self._reported = running
         self._mesh.best_effort.post(RUNNING_CONFIG, running, to=to)
         self.on_running_config.notify()
+
+    def _report_faults(self, faults: tuple[str, ...]) -> None:
+        """Tell the members why this node does not run the push in force."""
+        self._faults = faults
+        self._broadcast_running()
 
     def _broadcast_if_changed(self) -> None:
         if self.running_config != self._reported:
@@ -559,10 +555,10 @@ class PushParticipant:
         if file is None or file.ident != ident:
             raise ConfigError(["the push was withdrawn"])
         await self._adopt_earlier_record()
-        await _in_thread(
-            partial(self._refuse_to_overwrite_edits, agreed, file, is_forced=is_forced)
+        await in_push_thread(
+            partial(self._applier.refuse_to_overwrite_edits, agreed, file, is_forced=is_forced)
         )
-        file_changes = await self._file_changes(agreed, file, is_forced=is_forced)
+        file_changes = await self._applier.proposed_changes(agreed, file, is_forced=is_forced)
 
         def examine(settings: Settings) -> None:
             files = read_named_files(settings)
@@ -576,7 +572,7 @@ class PushParticipant:
             self._reply(coordinator, ProposalReply(ident, FileVote.GOOD))
             return await self._wait_for_decision(file)
 
-        await self._prepare_and_apply(
+        needs_upgrade = await self._applier.prepare_and_apply(
             file,
             file.content,
             file_changes,
@@ -584,147 +580,12 @@ class PushParticipant:
             examine=examine,
             is_for_upgrade=is_for_upgrade,
         )
-
-    async def _prepare_and_apply(
-        self,
-        file: PushedFile,
-        content: bytes,
-        file_changes: Mapping[Path, FileChange],
-        await_decision: Callable[[], Awaitable[AgreedFile | None]],
-        *,
-        examine: Callable[[Settings], None] | None = None,
-        is_for_upgrade: bool,
-    ) -> None:
-        """Prepare a reload for the pushed `file`, and apply it if the push is committed.
-
-        Args:
-            content: the main file to use; that of the push, unless a reload has superseded it.
-            file_changes: the changes on disk for the files that come with the push.
-            await_decision: is awaited once all is prepared. It returns the replicated record if the
-                push is committed, and None if it is not.
-            examine: is called in a thread with the new settings, and may raise `ConfigError`.
-
-        Raises:
-            ConfigError: this node cannot apply the file; nothing has changed.
-        """
-        # A spare copy of the main file lets the next start finish the push after a crash.
-        spare_copy = await _in_thread(self.file.recovery_copy_for, content) if file_changes else {}
-        async with self._write_drafts({**spare_copy, **file_changes}) as drafts:
-
-            async def write_if_committed() -> bool:
-                if (agreed := await await_decision()) is None:
-                    return False
-                await self._write_or_log(agreed, file, content, drafts)
-                self._is_only_saved = True
-                return True
-
-            def load_pushed_settings() -> Settings:
-                self._refuse_in_lockdown()  # A reload that ran first may have begun a lockdown.
-                settings = self.file.load(content, has_drafts=bool(file_changes))
-                # A push must not change which program the node runs (`dns_command`), or what that
-                # does.
-                check_push(self._reloader.settings, settings, self.file.path, file_changes)
-                if examine is not None:
-                    examine(settings)
-                return settings
-
-            applied_before = self._record.applied
-            try:
-                await self._reloader.try_pushed_settings(
-                    load_pushed_settings, write_if_committed, is_for_upgrade=is_for_upgrade
-                )
-            except ConfigError:
-                # If the file is written, but not in force, make `_follow_pushes` try it again.
-                self._record.applied = applied_before
-                raise
-        if self._is_only_saved and self._record.applied is not applied_before:
-            self._faults = (NEEDS_UPGRADE_MESSAGE,)
-            self._broadcast_running()
-
-    @asynccontextmanager
-    async def _write_drafts(self, file_changes: Mapping[Path, FileChange]) -> AsyncIterator[Drafts]:
-        """Write the new contents as drafts, hidden next to their files, while the context lasts.
-
-        Raises:
-            ConfigError: a draft cannot be written; the text says what to do.
-        """
-        drafts = Drafts(self.file.path, file_changes)
-        # The drafts of a dry run, which may just be ending, have the same names.
-        async with self._drafts_lock if file_changes else nullcontext():
-            try:
-                try:
-                    await _in_thread(drafts.write)
-                except OSError as error:
-                    folder = Path(error.filename or self.file.path).parent
-                    raise ConfigError([why_not_written(folder, error)]) from error
-                yield drafts
-            finally:
-                with trio.CancelScope(shield=True):
-                    await _in_thread(drafts.clean_up)
+        if needs_upgrade:
+            self._report_faults((NEEDS_UPGRADE_MESSAGE,))
 
     async def check(self, file: PushedFile, *, is_forced: bool) -> None:
-        """Validate a file that an operator wants to push, with the files that come with it.
-
-        Raises:
-            ConfigError: the configuration is invalid.
-        """
-        path = self.file.path
-        try:
-            file_changes = await self._file_changes(self.agreed, file, is_forced=is_forced)
-        except ConfigError:
-            return  # These errors concern this node's disk. Each node reports those in its vote.
-        async with self._write_drafts(file_changes):
-            # Through a `DraftPath`, the loader reads the drafts in place of the files.
-            await _in_thread(load, DraftPath(path) if file_changes else path, file.content)
-
-    async def _file_changes(
-        self, agreed: AgreedFile, file: PushedFile, *, is_forced: bool
-    ) -> Mapping[Path, FileChange]:
-        """Return the changes on disk for the files that `file` refers to or includes."""
-        attachment_changes = await _in_thread(
-            partial(
-                attachment_writes,
-                self.file.path,
-                file,
-                agreed,
-                self._record.applied.attachments,
-                is_forced=is_forced,
-            )
-        )
-        include_changes = await _in_thread(
-            partial(
-                include_changes_for,
-                self.file.path,
-                file,
-                agreed.number + 1,
-                previous_push=agreed.file,
-                is_forced=is_forced,
-            )
-        )
-        return {**attachment_changes, **include_changes}
-
-    def _refuse_to_overwrite_edits(
-        self, agreed: AgreedFile, file: PushedFile, *, is_forced: bool
-    ) -> None:
-        """Raise `ConfigError` if the file is unwritable, or has manual edits and is not forced."""
-        if why_unwritable := self.file.why_unwritable:
-            raise ConfigError([why_unwritable])
-        is_from_push = self._is_from_push(agreed, self.file.digest_on_disk(), file)
-        # The first push replaces any file without `--force`.
-        if agreed.file is not None and not is_from_push and not is_forced:
-            raise ConfigError(
-                [
-                    f"{path} was edited on that node after push {agreed.number}; --force"
-                    " replaces it and keeps a copy next to it"
-                    for path in edited_since(self.file.path, agreed.file)
-                ]
-            )
-
-    def _is_from_push(self, agreed: AgreedFile, digest: bytes, file: PushedFile | None) -> bool:
-        """Return whether `digest` is that of `file`, or of the last or an earlier push."""
-        digests = [push.digest for push in (agreed.file, file) if push is not None]
-        # `earlier` has the digests of the files that were in force before the last push.
-        return digest in (*digests, self._record.applied.digest, *agreed.earlier)
+        """Validate a file that an operator wants to push; raise `ConfigError` if it is invalid."""
+        await self._applier.check(self.agreed, file, is_forced=is_forced)
 
     async def _wait_for_decision(self, file: PushedFile) -> AgreedFile | None:
         """Wait for the decision on `file`, and return the replicated record if it is committed.
@@ -765,7 +626,7 @@ class PushParticipant:
     async def _readable(self, file: PushedFile) -> PushedFile:
         """Return `file` without the lines of 0.10.0 that this release refuses."""
         if self._migrated is None or self._migrated.ident != file.ident:
-            self._migrated = await _in_thread(migrated_push, file)
+            self._migrated = await in_push_thread(migrated_push, file)
         return self._migrated._replace(superseded=file.superseded)
 
     async def _adopt_earlier_record(self) -> None:
@@ -776,7 +637,7 @@ class PushParticipant:
             return
         file = await self._readable(agreed.file)
         if applied.digest in (agreed.file.digest, file.digest):
-            await _in_thread(self._record.mark_applied, agreed, file)
+            await in_push_thread(self._record.mark_applied, agreed, file)
 
     async def _report_files(self) -> None:
         """Tell the members in which files this node differs from the push that it has applied."""
@@ -789,14 +650,14 @@ class PushParticipant:
         if inputs == self._compared:
             return
         file = await self._readable(pushed)
-        if self.file.digest != file.digest == await _in_thread(self.file.digest_on_disk):
+        if self.file.digest != file.digest == await in_push_thread(self.file.digest_on_disk):
             return  # The files in force are older than the push, and do not supersede it.
         others = await self._other_files(file)
         self._compared = inputs
         self.files.set_own(FilesReport(pushed.ident, others))
 
     async def _other_files(self, file: PushedFile) -> tuple[OtherFile, ...]:
-        return await _in_thread(
+        return await in_push_thread(
             partial(
                 other_files,
                 file,
@@ -882,53 +743,30 @@ class PushParticipant:
             return
 
         is_confirmed = file.is_tracked or file.ident in self.files.applied_by_peers()
-        file_changes = await _in_thread(self._missed_changes, agreed, file, is_confirmed)
+        file_changes = await in_push_thread(
+            self._applier.missed_changes, agreed, file, is_confirmed
+        )
         differing = {other.name for other in await self._other_files(file)}
         if not file_changes and differing <= superseded.keys():
             # The node already runs all that it has to, so no reload is needed.
             if keeps_main_file:
-                await _in_thread(self._record.mark_applied, agreed, file)
+                await in_push_thread(self._record.mark_applied, agreed, file)
             else:
-                await self._write_or_log(agreed, file, file.content, Drafts(self.file.path, {}))
+                await self._applier.write_or_log(
+                    agreed, file, file.content, Drafts(self.file.path, {})
+                )
             self._faults = ()
             return
 
         async def already_committed() -> AgreedFile:
             return agreed
 
-        content = await _in_thread(self._main_content_for, file)
-        await self._prepare_and_apply(
+        content = await in_push_thread(self._applier.main_content_for, file)
+        needs_upgrade = await self._applier.prepare_and_apply(
             file, content, file_changes, already_committed, is_for_upgrade=True
         )
-
-    def _missed_changes(
-        self, agreed: AgreedFile, file: PushedFile, is_confirmed: bool
-    ) -> Mapping[Path, FileChange]:
-        """Return the changes on disk for the files that come with a missed push. This blocks."""
-        path = self.file.path
-        writes = missed_attachment_writes(
-            path, file, agreed, self._record.applied.attachments, is_confirmed=is_confirmed
-        )
-        if MAIN_FILE_LABEL in dict(file.superseded):
-            return writes
-        return {
-            **writes,
-            **include_changes_for(path, file, agreed.number, previous_push=None, is_forced=True),
-        }
-
-    def _main_content_for(self, file: PushedFile) -> bytes:
-        """Return the main file with which to apply a missed push. This blocks.
-
-        Raises:
-            ConfigError: this node cannot write that file, or has edits that are not in force.
-        """
-        if MAIN_FILE_LABEL not in dict(file.superseded):
-            if not self.file.has_content(file.content) and (fault := self.file.why_unwritable):
-                raise ConfigError([fault])
-            return file.content
-        if self.file.digest_on_disk() != self.file.digest:
-            raise ConfigError([f"{self.file.path} has edits that are not in force; reload it"])
-        return read_content(self.file.path)
+        if needs_upgrade:
+            self._report_faults((NEEDS_UPGRADE_MESSAGE,))
 
     async def _report_refusal(self, error: ConfigError) -> None:
         """Log why this node cannot apply the push in force, and tell the members."""
@@ -939,50 +777,10 @@ class PushParticipant:
                 number=self.agreed.number,
                 faults=faults,
             )
-            self._faults = faults
-            self._broadcast_running()
+            self._report_faults(faults)
         if isinstance(error, PartlyAppliedError):
             # The applied part has called `wake`, so `_follow_pushes` would retry without a pause.
             await trio.sleep(APPLY_RETRY_S)
-
-    async def _write_or_log(
-        self, agreed: AgreedFile, file: PushedFile, content: bytes, drafts: Drafts
-    ) -> None:
-        """Write the main file and the drafts to disk; the node uses them even if that fails."""
-        try:
-            await _in_thread(self._write_files, agreed, file, content, drafts)
-        except (OSError, StoreError) as error:
-            _log.error(
-                "cannot write the pushed configuration; fix the cause and run `meshlb push` again",
-                path=str(self.file.path),
-                reason=str(error),
-            )
-
-    def _write_files(
-        self, agreed: AgreedFile, file: PushedFile, content: bytes, drafts: Drafts
-    ) -> None:
-        """Write the main file, commit the drafts, and record `file` as applied. This blocks."""
-        digest_on_disk = self.file.digest_on_disk()
-        has_same_content = self.file.has_content(content)  # Included files may still differ.
-        if not has_same_content and not self._is_from_push(agreed, digest_on_disk, None):
-            backup_path = self.file.back_up(agreed.number, self._backup_folder)
-            _log.warning(
-                "the configuration file did not come from a push; saved a copy before"
-                " overwriting it",
-                copy=str(backup_path),
-            )
-        if drafts:
-            drafts.commit()
-            drafts.clean_up()  # Before the push is reported as done.
-        if not has_same_content:
-            self.file.replace(content)
-        if digest_on_disk != self.file.digest_on_disk():
-            _log.info(
-                "wrote to disk the configuration with this serial number, pushed by this user",
-                number=agreed.number,
-                by=file.by,
-            )
-        self._record.mark_applied(agreed, file)
 
 
 def _refuse_certificates_of_other_sites(old: NamedFiles, new: NamedFiles) -> None:

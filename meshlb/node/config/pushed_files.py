@@ -7,7 +7,7 @@ push has brought. A file that no push has changed since then stays as it is, who
 so does one that a reload has superseded. A file that was edited by hand is overwritten only with
 `--force`, or when the node catches up with a push that it has missed; a copy is kept. A credential
 that `meshlb keys rotate` has replaced never comes back, not even with `--force`. The files are
-moved into place by `meshlb.node.config.common_file`.
+moved into place by `meshlb.node.config.applying`.
 """
 
 import glob

@@ -55,6 +55,7 @@ from meshlb.node.config.common_file import (
     FileVote,
     ProposalReply,
     PushParticipant,
+    RunningConfig,
 )
 from meshlb.node.config.comparison import REDIS_PASSWORD
 from meshlb.node.config.earlier_states import deliberate_reverts, parse_push, revived_credentials
@@ -94,6 +95,8 @@ HISTORY_S_MAX: Final = 3.0
 """How long a push waits for the history to be written."""
 
 PUSH_ID_BYTES: Final = 16
+
+EARLIER_PUSH_REASON: Final = "it runs the file of an earlier push"
 
 log = structlog.get_logger("meshlb.configuration")
 
@@ -804,7 +807,7 @@ class ConfigPusher:
         return all(
             report.faults == (SKIPPED_MESSAGE,)
             or (report.number >= number and report.digest != pushed.digest and not report.faults)
-            for report in (self.participant.running_config, *self.participant.peer_configs.values())
+            for report in self._reports().values()
         )
 
     def differing_members(self) -> dict[NodeName, str]:
@@ -835,18 +838,18 @@ class ConfigPusher:
         # A difference is settled once the table has not changed for a while.
         differences = tables.settled_differences(comparable)
         if agreed.file is None or self._is_replaced(agreed.file):
-            return {
+            return self._members_left_at_earlier_push() | {
                 name: f"it differs from {typical_member} in {shortened_list(differing_tables)}"
                 for name, (typical_member, differing_tables) in differences.items()
             }
 
         reasons = {}
+        reports = self._reports()
         not_applied = self._members_with_other_file(agreed)
         # A member that runs the push, with which the tables of an edited file can be compared.
         reference_member = min(comparable.difference(not_applied), default=None)
         for name in not_applied:
-            running = self.participant.running_config if name == self.participant.name else None
-            running = running or self.participant.peer_configs.get(name)
+            running = reports.get(name)
             if running is None:
                 # A report ends with its stream, seconds before a killed member is declared dead.
                 continue
@@ -857,7 +860,7 @@ class ConfigPusher:
             else:
                 reasons[name] = f"its file was edited after push {agreed.number}"
                 if running.digest in agreed.earlier:
-                    reasons[name] = f"it runs the file of a push before push {agreed.number}"
+                    reasons[name] = EARLIER_PUSH_REASON
                 if (
                     reference_member
                     and name in comparable
@@ -871,6 +874,23 @@ class ConfigPusher:
                 reasons.setdefault(name, f"it differs from {typical_member} in {REDIS_PASSWORD}")
         return reasons
 
+    def _members_left_at_earlier_push(self) -> dict[NodeName, str]:
+        """Return the members that run an earlier push, unless all have gone back to that file.
+
+        Their tables may equal those of the others, as the digests of tables leave out secrets.
+        """
+        live = self._live_members()
+        digests = {name: report.digest for name, report in self._reports().items() if name in live}
+        if len({*digests.values()}) == 1:
+            return {}
+        earlier = self.participant.agreed.earlier
+        return {name: EARLIER_PUSH_REASON for name in sorted(digests) if digests[name] in earlier}
+
+    def _reports(self) -> dict[NodeName, RunningConfig]:
+        """Return what each connected member runs, including this node."""
+        participant = self.participant
+        return {**participant.peer_configs, participant.name: participant.running_config}
+
     def _members_with_other_token(self) -> tuple[NodeName, ...]:
         """Return the members that report an admin token other than this node's."""
         # An empty fingerprint means that the member has no token.
@@ -880,14 +900,10 @@ class ConfigPusher:
 
     def _members_to_upgrade(self, agreed: AgreedFile) -> tuple[NodeName, ...]:
         """Return the live members that have stored the file, and will apply it after an upgrade."""
-        reports = {
-            **self.participant.peer_configs,
-            self.participant.name: self.participant.running_config,
-        }
         return tuple(
             sorted(
                 name
-                for name, running in reports.items()
+                for name, running in self._reports().items()
                 if running.number == agreed.number and running.faults == (NEEDS_UPGRADE_MESSAGE,)
             )
         )
@@ -895,13 +911,9 @@ class ConfigPusher:
     def _members_with_other_file(self, agreed: AgreedFile) -> tuple[NodeName, ...]:
         """Return the live members that have not reported running the agreed file."""
         assert agreed.file is not None
-        reports = {
-            **self.participant.peer_configs,
-            self.participant.name: self.participant.running_config,
-        }
         matching = {
             name
-            for name, report in reports.items()
+            for name, report in self._reports().items()
             if report.digest == agreed.file.digest
             and report.number >= agreed.number
             and not report.faults

@@ -141,6 +141,19 @@ async def test_a_node_that_the_tool_has_missed_is_named_until_a_push_has_the_rig
     assert cluster.agreed.file.superseded == ()
 
 
+async def test_a_node_at_an_earlier_push_is_named_even_if_only_a_secret_differs(
+    mock_clock: MockClock, cluster: Cluster
+) -> None:
+    first, second, _ = cluster.members.values()
+    away = await cut_off_with_two_users(cluster)
+    await first.push(WITH_USERS + b"# missed")
+    await trio.sleep(1)
+    for member in first, second:
+        member.reload({"node.toml": WITH_USERS + b"# from a tool"})
+    await reconnect(cluster, away)
+    assert first.pushing.differing_members() == {"lb-3": "it runs the file of an earlier push"}
+
+
 async def test_a_tool_has_time_to_replace_its_own_file_node_by_node(
     mock_clock: MockClock, cluster: Cluster
 ) -> None:
