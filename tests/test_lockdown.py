@@ -38,7 +38,7 @@ GET:/v1/traffic PUT:/v1/state POST:/v1/upgrade POST:/v1/leave POST:/v1/retire GE
 DELETE:/v1/pins GET:/v1/explain GET:/v1/pools GET:/v1/pools/{pool}/results
 GET:/v1/pools/{pool}/rollout PUT:/v1/pools/{pool}/rollout GET:/v1/rebalance POST:/v1/rebalance
 GET:/v1/pools/{pool}/rebalance POST:/v1/pools/{pool}/rebalance
-GET:/v1/addresses/rebalance POST:/v1/addresses/rebalance
+GET:/v1/addresses/rebalance POST:/v1/addresses/rebalance GET:/v1/pools/{pool}/impact
 GET:/v1/blocks POST:/v1/blocks POST:/v1/blocks/lift
 DELETE:/v1/rebalance GET:/v1/splits PUT:/v1/splits/{split} DELETE:/v1/splits/{split}
 """
