@@ -80,6 +80,8 @@ class Api:
         self.values = {
             "pool": "app",
             "backend": "s1",
+            "backends": "s1",
+            "state": "maintenance",
             "key": "k",
             "pid": 1,
             "member": "lb-2",
