@@ -232,7 +232,7 @@ class Confirmations:
         # Some nodes may have answered that they have not applied the change yet.
         unconfirmed |= {name: report.doubt for name, report in reports.items() if report.doubt}
         warnings = [
-            *_limit_warnings(iter(result.get("warnings", ()))),
+            *result.get("warnings", ()),
             *_merge_warnings(reports),
             *carry_over_notes,
             *self._local_warnings(before, result),

@@ -10,6 +10,7 @@ Spec: protocol/spec/replication.md, "Blocks"; protocol/spec/broadcast.md, B180.
 import math
 import time
 from collections.abc import Callable, Collection, Sequence
+from itertools import batched
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -17,7 +18,7 @@ import structlog
 import trio
 
 from meshlb.cluster.backends.override_gossip import DISK_WAIT_S
-from meshlb.cluster.mesh import Mesh
+from meshlb.cluster.mesh import Mesh, wall_ms
 from meshlb.cluster.transport.broadcasts import TIMEOUT_S, Receipt, merge_receipts
 from meshlb.core.access.blocks import BlockEntry, BlockOrder, BlockTable
 from meshlb.errors import StoreError
@@ -31,6 +32,12 @@ from meshlb.wire.versions import Feature
 
 BLOCKS_TOPIC: Final = Topic("blocks", tuple[BlockOrder, ...], in_lockdown=True)
 """The topic of orders, which pass even while stolen secrets are being replaced."""
+
+BATCH_MAX: Final = 400
+"""The most addresses of a command that a node handles before it serves clients again."""
+
+SAVE_AGAIN_S: Final = 10.0
+"""How long after a failed write of the table the node tries again."""
 
 _log = structlog.get_logger("meshlb.cluster")
 
@@ -108,19 +115,22 @@ class ClusterBlocks:
         """
         mesh = self._mesh
         began_at = trio.current_time()
-        wall_ms = int(time.time() * 1000)
-        orders = self.table.make(networks, for_s=for_s, now=began_at, wall_ms=wall_ms)
-        self._apply_changes()
-        self._save()
-
+        if for_s:
+            self.table.check_room_for(networks)
         receipts: list[Receipt] = []
 
         async def broadcast(page: tuple[BlockOrder, ...]) -> None:
             receipts.append(await self._broadcast(page))
 
         async with trio.open_nursery() as nursery:
-            for page in paginate(orders):
-                nursery.start_soon(broadcast, page)
+            for batch in batched(networks, BATCH_MAX, strict=False):
+                now = trio.current_time()
+                orders = self.table.make(batch, for_s=for_s, now=now, wall_ms=wall_ms())
+                self._apply_changes()
+                self._save()
+                for page in paginate(orders):
+                    nursery.start_soon(broadcast, page)
+                await trio.lowlevel.checkpoint()
         if not await mesh.disk.wait(spent_s=trio.current_time() - began_at):
             receipts.append(Receipt((), (mesh.name,), ()))
         return merge_receipts(receipts)
@@ -169,10 +179,12 @@ class ClusterBlocks:
     def _save(self) -> None:
         """Queue a write of the table; an error is only logged."""
         saved = SavedBlocks(time.time(), trio.current_time(), tuple(self.table.entries()))
-        message = "cannot save the blocks; this node would lose them if it stopped"
+        message = "cannot save the blocks; retrying, as this node would lose them if it stopped"
 
         def on_written(is_saved: bool) -> None:
             self._is_saved = is_saved
+            if not is_saved:
+                self._expiry.set(min(self._expiry.at, trio.current_time() + SAVE_AGAIN_S))
 
         self._mesh.disk.submit(
             "blocks", lambda: self._file.try_to_save(saved, _log.error, message), on_written

@@ -6,23 +6,23 @@ A lockdown is the time while stolen cluster secrets are being replaced.
 from typing import Final
 
 from meshlb.admin.call import Call
-from meshlb.admin.commands.blocking import ADDRESSES_MAX, BlockList, LiftedBlocks, NewBlocks
+from meshlb.admin.commands.blocking import BlockList, LiftedBlocks, NewBlocks
 from meshlb.admin.confirming import BY_ALL_NODES
 from meshlb.admin.route import READ, STEER, Parameter, route
-from meshlb.core.access.blocks import BLOCK_S_MAX
+from meshlb.core.access.blocks import BLOCK_S_MAX, BLOCKS_MAX
 
-BODY_BYTES_MAX: Final = 64 * ADDRESSES_MAX
+BODY_BYTES_MAX: Final = 64 * BLOCKS_MAX
 """The size limit of a body, which has room for the longest IPv6 networks."""
 
 _ADDRESSES: Final = Parameter(
-    "addresses", list[str], f"Up to {ADDRESSES_MAX:,} IP addresses or networks.", is_required=True
+    "addresses", list[str], f"Up to {BLOCKS_MAX:,} IP addresses or networks.", is_required=True
 )
 
 
 @route("GET", "/v1/blocks", role=READ, allowed_in_lockdown=True)
 async def _blocks(call: Call) -> BlockList:
     """List the blocks."""
-    return call.parts.blocks.all()
+    return await call.parts.blocks.all()
 
 
 @route(

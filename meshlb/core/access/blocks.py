@@ -125,20 +125,19 @@ class BlockTable:
         """Return the orders that bring another member up to date."""
         return [entry.as_order(now) for entry in self._entries.values() if entry.kept_until > now]
 
-    def make(
-        self, networks: Sequence[str], *, for_s: float, now: float, wall_ms: int
-    ) -> list[BlockOrder]:
-        """Store and return orders of this node's operator; a `for_s` of 0 lifts the blocks.
-
-        Raises:
-            BlockLimitError: there would be too many blocks; nothing has changed.
-        """
-        new_count = sum(network not in self.in_force for network in networks) if for_s else 0
+    def check_room_for(self, networks: Iterable[str]) -> None:
+        """Raise `BlockLimitError` if this node's operator may not block that many networks."""
+        new_count = sum(network not in self.in_force for network in networks)
         if new_count and len(self.in_force) + new_count > BLOCKS_MAX:
             raise BlockLimitError(
                 f"a cluster keeps at most {BLOCKS_MAX:,} blocks, and has {len(self.in_force):,}."
                 " Lift some, block whole networks, or list the addresses in `not_from`"
             )
+
+    def make(
+        self, networks: Sequence[str], *, for_s: float, now: float, wall_ms: int
+    ) -> list[BlockOrder]:
+        """Store and return orders of this node's operator; a `for_s` of 0 lifts the blocks."""
         duration_ms = round(1000 * for_s)
         orders = []
         for network in networks:

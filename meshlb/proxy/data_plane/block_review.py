@@ -29,6 +29,9 @@ PAUSE_S_PER_CLIENT: Final = 0.000_1
 a stream of blocks takes only a small part of the processor.
 """
 
+PAUSE_S_PER_EARLIER_CLIENT: Final = 0.001
+"""The same for a client of a process from before an upgrade, which has to ask about each one."""
+
 
 class BlockReview:
     """Applies the blocks to the listeners of a data plane, and to their connected clients.
@@ -65,8 +68,14 @@ class BlockReview:
             except Exception:
                 self._is_due.set()  # The task is restarted, and then tries again.
                 raise
-            client_count = sum(listener.clients.total for listener in self._listeners)
-            await trio.sleep(PAUSE_S + PAUSE_S_PER_CLIENT * client_count)
+            await trio.sleep(self._pause_s())
+
+    def _pause_s(self) -> float:
+        return PAUSE_S + sum(
+            PAUSE_S_PER_CLIENT * listener.clients.total
+            + PAUSE_S_PER_EARLIER_CLIENT * listener.context.gate.earlier_process_connections
+            for listener in self._listeners
+        )
 
     async def _review(self) -> None:
         self.on_review.notify()

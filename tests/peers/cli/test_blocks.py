@@ -83,6 +83,13 @@ def test_a_block_holds_at_all_nodes_through_reloads_upgrades_and_restarts(
     wait_until(lambda: statuses(mesh, THIEF) == [200] * 2, "the block has ended")
     assert listed(one) == listed(other) == {"127.0.0.0/24", "127.1.0.7"}
 
+    many = [f"2001:db8:{number:x}::/64" for number in range(1, 1_001)]
+    said(one, "block", *many)
+    assert listed(other) >= {*many}
+    assert "further warnings are left out" in said(one, "block", *many, "--for", "1m")
+    said(other, "unblock", *many)
+    assert len(listed(one)) == 2
+
 
 def test_a_single_node_keeps_its_blocks_and_starts_without_a_damaged_file(
     start_backends: StartBackends, tmp_path: Path

@@ -127,8 +127,8 @@ def test_a_full_table_refuses_the_operator_and_evicts_tombstones_first(monkeypat
     one, other = tables(2)
     order(one, *NETWORKS[:2], for_s=100, now=0)
     with pytest.raises(BlockLimitError):
-        order(one, NETWORKS[0], THIEF, for_s=5, now=0)
-    order(one, NETWORKS[0], for_s=200, now=0)  # A longer time needs no room.
+        one.check_room_for([NETWORKS[0], THIEF])
+    one.check_room_for(NETWORKS[:2])  # Another time needs no room.
     order(one, NETWORKS[1], for_s=0, now=0)
     order(one, THIEF, for_s=50, now=0)
     one.take_changes()
