@@ -74,14 +74,12 @@ class Reason(enum.Enum):
     CONFIGURED = Blame.NOBODY, "the route is configured to answer with an error"
     CLIENT_LEFT = Blame.CLIENT, "clients leave without waiting for an answer"
     CLIENT_SLOW = Blame.CLIENT, "clients stop sending or reading"
+    BLOCKED = Blame.CLIENT, "`meshlb block` refuses the clients' addresses"
 
     # Before the first request
     OVERLOADED = _SERVICE, "the node is overloaded, or out of descriptors, ports or memory"
     CONNECTION_LIMIT = _SERVICE, "the limit of connections is reached"
-    ADDRESS_DENIED = (
-        _DOUBTFUL,
-        "the clients' addresses are refused by `from`, `not_from` or a block",
-    )
+    ADDRESS_DENIED = _DOUBTFUL, "the clients' addresses are refused by `from` or `not_from`"
     PROXY_HEADER = _DOUBTFUL, "the PROXY header is missing or invalid"
     NOT_TLS = _DOUBTFUL, "clients do not speak TLS at a TLS port"
     TLS_BROKEN_OFF = _DOUBTFUL, "clients break off the TLS handshake, perhaps over the certificate"

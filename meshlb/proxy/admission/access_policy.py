@@ -36,6 +36,7 @@ from meshlb.net.stream import SocketChannel
 from meshlb.net.tls.recheck_at_expiry import RecheckAtExpiry
 from meshlb.net.tls.to_clients import ServerTls, TlsProof, tls_proof_of
 from meshlb.net.tls.verification import Verification
+from meshlb.outcomes import Reason
 from meshlb.proxy.logins.password_check import PasswordCheck
 from meshlb.proxy.logins.route_login import LoginProof
 from meshlb.proxy.logs.failure_log import FailureLog
@@ -222,6 +223,12 @@ class AccessPolicy:
         """Return whether the blocks and the listener's `from` and `not_from` admit this address."""
         admitted = self._context.admitted_addresses
         return admitted is None or admitted[client]
+
+    def reason_to_refuse(self, client: bytes) -> Reason:
+        """Return the outcome of a client whose address is not allowed."""
+        admitted = self._context.admitted_addresses
+        is_blocked = admitted is not None and admitted.is_blocked(client)
+        return Reason.BLOCKED if is_blocked else Reason.ADDRESS_DENIED
 
     def refuses_address(self, peer: bytes, head: bytes) -> bool:
         """Return whether the address rules refuse `peer`, or the client that it names in `head`."""

@@ -118,7 +118,7 @@ class NewClientGate:
         address = client.encode()
         rate_limit = self._rate_limit
         if not self.access_policy.may_connect(address):
-            return Reason.ADDRESS_DENIED
+            return self.access_policy.reason_to_refuse(address)
         if rate_limit is not None and not rate_limit.admit(
             key_of_address(address), self._reactor.now
         ):

@@ -96,7 +96,7 @@ class ListenerContext:
     recorder: RequestRecorder
 
     __slots__ = (
-        "_address_refusal",
+        "_address_refusals",
         "_forwarded_guard",
         "admitted_addresses",
         "blocked",
@@ -220,7 +220,7 @@ class ListenerContext:
         if self.recorder.connection_log.is_on and not had_log:
             self._log_open_tunnels()
         self.cache.apply(settings, pools)
-        self._address_refusal = pools.address_refusal
+        self._address_refusals = pools.address_refusals
         self.renew_address_rules()
 
     def renew_address_rules(self) -> None:
@@ -230,8 +230,8 @@ class ListenerContext:
         if self.blocked or self.settings.has_address_lists:
             admitted = AdmittedAddresses(self.settings, self.blocked, self.forwarding.hides_clients)
             self.admitted_addresses = admitted
-            if self._address_refusal is not None:
-                rules = AddressRules(admitted, self._address_refusal)
+            if self._address_refusals is not None:
+                rules = AddressRules(admitted, self._address_refusals)
         self.routes.address_rules = rules
         self.cache.decisions.use_address_rules(rules)
 

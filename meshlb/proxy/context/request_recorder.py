@@ -27,6 +27,7 @@ from meshlb.proxy.logs.failure_log import FailureLog
 from meshlb.proxy.logs.request_counts import RequestCounts, labels_of
 from meshlb.proxy.plans.steps import Count
 from meshlb.proxy.route_parts.local_response import LocalResponse
+from meshlb.proxy.routing.address_rules import BLOCK_NAME
 from meshlb.proxy.routing.route import Route
 from meshlb.proxy.traces.tracers import Tracers
 from meshlb.upstream.pool import Pool
@@ -40,6 +41,8 @@ def outcome_of_own_response(route: Route, status: int) -> Reason:
         return Reason.NO_ROUTE
 
     # The route has neither pools nor files, so its purpose is to answer with this error.
+    if route.name == BLOCK_NAME:
+        return Reason.BLOCKED
     if status >= 500:
         return Reason.CONFIGURED
     if status in (401, 413, 429):  # These have more specific outcomes.

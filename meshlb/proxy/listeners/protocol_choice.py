@@ -291,7 +291,7 @@ class ProtocolChoice(ClientSetup):
         gate = self._context.gate
         # An HTTP listener has not checked the address yet, because it expected requests.
         if not gate.access_policy.allows_address(client.encode()):
-            gate.count_refused(client, Reason.ADDRESS_DENIED)
+            gate.count_refused(client, gate.access_policy.reason_to_refuse(client.encode()))
             self._close(sock)
         elif self._is_still_admitted(sock, client, began_at, name):
             pool = self._pools.passthrough_target(name) or self._pools.target

@@ -36,6 +36,7 @@ TARGET_BYTES_MAX: Final = 1_024
 
 _CAUSES: Final = {
     Reason.ADDRESS_DENIED: Cause.DENIED,
+    Reason.BLOCKED: Cause.DENIED,
     Reason.RATE_LIMIT: Cause.DENIED,
     Reason.CLIENT_LEFT: Cause.CLIENT_CLOSED,
     Reason.GAVE_UP: Cause.CLIENT_CLOSED,

@@ -18,7 +18,8 @@ from meshlb.proxy.routing.conditions import RouteConditions
 from meshlb.proxy.routing.route import Route
 
 REFUSAL_NAME: Final = "@address-rules"
-"""The name that logs and `meshlb explain` give the route of a refused request."""
+BLOCK_NAME: Final = "@blocked"
+"""The names that logs and `meshlb explain` give the route of a refused request."""
 
 ADDRESSES_MAX: Final = 131_072
 """The most addresses whose verdicts a listener caches; a full cache is emptied."""
@@ -68,11 +69,26 @@ class AdmittedAddresses(BriefCache[bytes, bool]):
         # `bytes` drops a certificate that the address may carry.
         return self.keep(bytes(client), is_admitted, ADDRESSES_MAX)
 
+    def is_blocked(self, client: bytes) -> bool:
+        """Return whether a refused client has a block; such a refusal raises no alarm."""
+        return self._blocked is not None and self._blocked.has(client)
+
+
+class Refusals(NamedTuple):
+    """The routes that answer the requests of refused clients; they differ only in their names."""
+
+    by_lists: Route
+    by_block: Route
+
 
 class AddressRules(NamedTuple):
     """The address rules of one HTTP listener."""
 
     admitted: AdmittedAddresses
     """The verdicts on `{client}`, which is the address that trusted proxies report, if any."""
-    refusal: Route
-    """The route that answers the requests of refused clients."""
+    refusals: Refusals
+
+    def refusal_of(self, client: bytes) -> Route:
+        """Return the route for a client that is not admitted."""
+        refusals = self.refusals
+        return refusals.by_block if self.admitted.is_blocked(client) else refusals.by_lists

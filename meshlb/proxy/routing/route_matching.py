@@ -305,11 +305,12 @@ class RouteTable:
         rules = self.address_rules
         if rules is None or route.is_for_any_address or rules.admitted[client]:
             return route
-        return rules.refusal
+        return rules.refusal_of(client)
 
     def is_address_refusal(self, route: Route) -> bool:
-        """Return whether `route` is the one with which the `address_rules` refuse a request."""
-        return self.address_rules is not None and route is self.address_rules.refusal
+        """Return whether `route` is one with which the `address_rules` refuse a request."""
+        rules = self.address_rules
+        return rules is not None and any(route is refusal for refusal in rules.refusals)
 
     def select_if_admitted(self, request: RequestHead, *, client: bytes, secure: bool) -> Route:
         """Return what `select_route` would, if the `address_rules` admitted the client."""

@@ -56,7 +56,13 @@ from meshlb.proxy.route_parts.host_path import (
 )
 from meshlb.proxy.route_parts.route_source import InternalPoolFactory, RouteSource
 from meshlb.proxy.routing.acme_exception import HttpsListener, HttpsTargets
-from meshlb.proxy.routing.address_rules import REFUSAL_NAME, AddressRules, AdmittedAddresses
+from meshlb.proxy.routing.address_rules import (
+    BLOCK_NAME,
+    REFUSAL_NAME,
+    AddressRules,
+    AdmittedAddresses,
+    Refusals,
+)
 from meshlb.proxy.routing.conditions import FieldConditions, RouteConditions, UnlessConditions
 from meshlb.proxy.routing.guarded_fields import GuardedFields
 from meshlb.proxy.routing.route import Route
@@ -92,7 +98,7 @@ class ListenerPools:
         has_tls_passthrough: TLS is passed through for some names; see `passthrough_target`.
         has_new_access_rules: a site that has changed may refuse clients that were admitted before.
         outdated_route_count: how many routes of sites have been replaced or removed since `before`.
-        address_refusal: the route for the requests of refused addresses; None except for HTTP.
+        address_refusals: the routes for the requests of refused addresses; None except for HTTP.
         lineage: a token that stays the same while only sites change, so that caches can be kept.
     """
 
@@ -168,7 +174,7 @@ class ListenerPools:
             self._configured_routes: list[Route] = old._configured_routes
             self._not_found_route: Route = old._not_found_route
             self._health_check_routes: list[Route] = old._health_check_routes
-            self.address_refusal: Route | None = old.address_refusal
+            self.address_refusals: Refusals | None = old.address_refusals
         else:
             self._make_configured_routes(source, admin or AdminSettings())
         self._make_site_routes(source, before, stale_pools, has_new_checks=has_new_checks)
@@ -183,9 +189,9 @@ class ListenerPools:
 
     def _configured_address_rules(self, settings: ListenerSettings) -> AddressRules | None:
         """Return the rules of `from` and `not_from`; a running listener adds the blocks."""
-        if self.address_refusal is None or not settings.has_address_lists:
+        if self.address_refusals is None or not settings.has_address_lists:
             return None
-        return AddressRules(AdmittedAddresses(settings), self.address_refusal)
+        return AddressRules(AdmittedAddresses(settings), self.address_refusals)
 
     def _find_pools(self, settings: ListenerSettings, pools: Mapping[PoolName, Pool]) -> None:
         self._settings = settings
@@ -279,7 +285,7 @@ class ListenerPools:
         if needs_health_check:
             health_check = _build_route(_HEALTH_CHECK, next(route_numbers), source)
             self._health_check_routes.append(replace(health_check, is_for_any_address=True))
-        self.address_refusal = _address_refusal_of(source)
+        self.address_refusals = _address_refusals_of(source)
         # Even the 404 for "no route matches" has the listener's filters, such as its error pages.
         self._not_found_route = Route(filters=filters_of(RouteSettings(), source))
 
@@ -536,13 +542,16 @@ def _build_route(settings: RouteSettings, number: int, source: RouteSource) -> R
     )
 
 
-def _address_refusal_of(source: RouteSource) -> Route | None:
-    """Return the route for refused addresses; other protocols than HTTP close the connection."""
+def _address_refusals_of(source: RouteSource) -> Refusals | None:
+    """Return the routes for refused addresses; other protocols than HTTP close the connection."""
     listener = source.listener
     if listener.protocol != "http":
         return None
     refusal = _build_route(RouteSettings(refuse=listener.refuse_status), 0, source)
-    return replace(refusal, name=REFUSAL_NAME, id=b"address rules\n")
+    return Refusals(
+        by_lists=replace(refusal, name=REFUSAL_NAME, id=b"address rules\n"),
+        by_block=replace(refusal, name=BLOCK_NAME, id=b"blocks\n"),
+    )
 
 
 def _misdirected_routes(listener: ListenerSettings) -> list[RouteSettings]:

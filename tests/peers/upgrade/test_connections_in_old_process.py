@@ -183,6 +183,19 @@ def test_a_changed_guard_reaches_the_clients_of_earlier_processes(
 
 
 @with_and_without_workers
+def test_a_block_reaches_the_clients_of_earlier_processes(
+    start_node: StartNode, site: LastingSite, workers: int
+) -> None:
+    node = start_node(tables=site.tables, workers=workers)
+    with chat(site, node) as other, chat(site, node, source="127.0.0.2") as blocked:
+        upgrade(node)
+        assert left(node) == 2
+        assert meshlb(node, "block", "127.0.0.2").returncode == 0
+        assert close_code(blocked) is None
+        assert echoes(other)
+
+
+@with_and_without_workers
 def test_clients_with_certificates_outlast_an_upgrade_until_a_list_or_a_route_refuses_them(
     start_node: StartNode, site: LastingSite, tmp_path: Path, workers: int
 ) -> None:

@@ -1,5 +1,8 @@
 """Blocks in one data plane: they refuse new and connected clients, and leave all others alone."""
 
+import re
+from collections import Counter
+
 import pytest
 
 from meshlb.proxy.admission import access_policy
@@ -41,6 +44,15 @@ async def status_of(client, *fields: bytes) -> int:
     return (await client.response_to(get(b"/old", *fields))).status
 
 
+def refusals(rig) -> Counter[str]:
+    """Return the counts of the outcomes that a refusal may have."""
+    counts = Counter[str]()
+    for key, count in rig.tally.outcomes.items():
+        for label in {"blocked", "denied", "address_denied"} & {*re.split(r"\W", key)}:
+            counts[label] += count
+    return counts
+
+
 def proxy_header(client: bytes) -> bytes:
     return b"PROXY TCP4 %b 127.0.0.1 1000 80\r\n" % client
 
@@ -61,6 +73,7 @@ async def test_an_open_connection_gets_403_for_as_long_as_the_block_lasts(tmp_pa
         assert await statuses() == {403}
         await rig.reload(("/new", "/newer"))
         assert await statuses() == {403}
+        assert refusals(rig) == {"blocked": 8}
         lift(rig, "127.0.0.0/8")
         assert await statuses() == {308}
         lift(rig, THIEF)
@@ -141,7 +154,7 @@ async def test_tcp_clients_are_refused_and_others_stay_in_the_fast_path(tmp_path
         await (await rig.client()).gone()
         for client, _ in earlier:
             await client.gone()
-        assert rig.tally.unserved == 1
+        assert refusals(rig) == {"blocked": 1}
         lift(rig, US)
         assert await goes_on(*await tcp_tunnel(rig))
 
