@@ -44,6 +44,8 @@ ORDERS = (
     ("put", "/v1/pools/{pool}/rollout", {"owner": "me", "progress": "", "revision": ""}),
     ("put", "/v1/splits/{split}", {"weights": {"app": 1, "canary": 1}, "move": False}),
     ("put", "/v1/mutes/{target}", {"for_s": 600}),
+    ("post", "/v1/blocks", {"addresses": ["192.0.2.1", "192.0.2.2"], "for_s": 600}),
+    ("post", "/v1/blocks/lift", {"addresses": ["192.0.2.1"]}),
     ("post", "/v1/pools/{pool}/rebalance", {"changes": {"s1": 0}, "after": "", "limit": 1}),
     ("post", "/v1/rebalance", {"kind": "tcp", "rate": 5, "dry_run": True, "force": True}),
     ("post", "/v1/webhook/test", None),
