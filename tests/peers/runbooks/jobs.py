@@ -1,5 +1,6 @@
 """The job of each section of the runbooks: its steps in prose, and a check of its effect."""
 
+import json
 import random
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
@@ -43,11 +44,17 @@ def shared(site: RunbookSite, name: str) -> str:
 
 
 def change_file(site: RunbookSite, terminal: Terminal) -> None:
-    before = shared(site, "node.toml")
-    terminal.next_block()
+    # The history has only pushes, and `go_back` needs the present file in it.
+    terminal.roles["lb-1"].run("meshlb push /etc/meshlb/node.toml")
     terminal.roles["lb-1"].edit("[pool.app]\n", '[pool.app]\nconnect_timeout = "4s"\n')
     terminal.next_block()
     assert "connect_timeout" in shared(site, "node.toml")
+
+
+def go_back(site: RunbookSite, terminal: Terminal) -> None:
+    before = shared(site, "node.toml").replace('connect_timeout = "4s"\n', "")
+    pushes = json.loads(terminal.roles["lb-1"].run("meshlb history --json"))["pushes"]
+    terminal.values["7"] = str(pushes[-2]["number"])
     terminal.next_block()
     assert shared(site, "node.toml") == before
 
@@ -220,7 +227,7 @@ class Job(NamedTuple):
 
 
 CHAINS = [
-    [Job("reloading: One file for all nodes", change_file)],
+    [Job("reloading: One file for all nodes", change_file), Job("reloading: Going back", go_back)],
     [Job("reloading: Changes that need an upgrade", change_file_with_upgrade)],
     [Job("upgrading: All nodes with one command", partial(install, LATER))],
     [

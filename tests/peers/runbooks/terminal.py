@@ -10,6 +10,9 @@ from tests.peers.runbooks.site import RunbookSite, Server
 ONLY_LOOKS = re.compile(r"meshlb (status|members|keys list)\b")
 """An operator repeats these commands until they show success."""
 
+EXAMPLE_WORD = rf"{PLACEHOLDER}|lb-\d|10\.0\.[05]\.\d|(?<=--back-to )\d+"
+"""The words of a command that stand for a value, name, address or push of the running site."""
+
 
 class Terminal:
     """`roles` has the machine for each name of the page, and `values` its other words."""
@@ -31,9 +34,7 @@ class Terminal:
     def _type(self, command: Command) -> None:
         server = self.roles[command.machine]
         words = self.values | {name: each.name for name, each in self.roles.items()}
-        line = re.sub(
-            rf"{PLACEHOLDER}|lb-\d|10\.0\.[05]\.\d", lambda word: words[word[0]], command.line
-        )
+        line = re.sub(EXAMPLE_WORD, lambda word: words[word[0]], command.line)
         faults = []
 
         def succeeds() -> bool:
