@@ -43,11 +43,16 @@ class MeshlbError(Exception):
 
 
 class ConfigError(MeshlbError):
-    """The configuration is at fault; `faults` lists every fault, one line each."""
+    """The configuration is at fault; `faults` lists every fault, one line each.
 
-    def __init__(self, faults: list[str]) -> None:
+    `code` is a machine-readable name of the error. A reload sets another one if it cannot apply a
+    file that has no mistake.
+    """
+
+    def __init__(self, faults: list[str], *, code: str = "faulty_configuration") -> None:
         super().__init__("\n".join(faults))
         self.faults = faults
+        self.code = code
 
 
 class StoreError(MeshlbError):

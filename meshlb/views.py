@@ -210,6 +210,8 @@ class PushView:
     """The included files of the previous push that this one lacks."""
     changed: tuple[str, ...] = ()
     """The files that are new or changed since the previous push, unless all members had them."""
+    has_changed: bool = True
+    """False if the push equals the previous one, and what all live members were running."""
     other_admin_token: tuple[str, ...] = ()
     """Members whose `admin.token_file` has another token than this node's."""
     # Witnesses are members that only vote, and serve no clients.

@@ -124,15 +124,25 @@ async def _respond(
     if not route.allowed_in_lockdown and parts.mesh.keys is not None:
         parts.mesh.keys.refuse_in_lockdown()
 
-    make_response = partial(_run_route, route, Call(parts, request))
+    call = Call(parts, request)
+    make_response = partial(_run_route, route, call)
     if request.method == "GET":
         response = await _cancel_on_disconnect(request, make_response)
     else:
         response = await make_response()
+    if route.confirm is not None:
+        response.headers.update(
+            _changed_header(has_changed=call.has_changed and not route.confirm.is_read_only)
+        )
     if token is not None:
         # The dashboard hides its buttons if the token may only read.
         response.headers["Meshlb-Role"] = token.role
     return response
+
+
+def _changed_header(*, has_changed: bool) -> dict[str, str]:
+    """Return the header that says whether a request has, or may have, changed anything."""
+    return {"Meshlb-Changed": "true" if has_changed else "false"}
 
 
 async def _run_route(route: AdminRoute, call: Call) -> Response:
@@ -279,7 +289,8 @@ def _is_large(value: object) -> bool:
 
 async def _on_admin_error(request: Request, error: Exception) -> Response:
     assert isinstance(error, AdminError)
-    return error_response(error.status, error.code, str(error), faults=error.faults)
+    headers = _changed_header(has_changed=error.has_changed)
+    return error_response(error.status, error.code, str(error), headers, faults=error.faults)
 
 
 async def _on_http_error(request: Request, error: Exception) -> Response:

@@ -1,7 +1,8 @@
 """Gives a route's handler its request, and parses the parameters that several routes share."""
 
 import json
-from contextlib import aclosing
+from collections.abc import Iterator
+from contextlib import aclosing, contextmanager
 from typing import Any, Final
 
 from starlette.requests import ClientDisconnect, Request
@@ -38,6 +39,8 @@ class Call:
         status: the HTTP status of the response; a handler may set it.
         change_query: what the nodes have to confirm after a change, such as that a member has left.
             A handler sets it if the pool or traffic split in the path does not say that.
+        has_changed: whether the request has changed anything. A handler clears it if it knows
+            that nothing has changed.
     """
 
     def __init__(self, parts: AdminParts, request: Request) -> None:
@@ -52,6 +55,19 @@ class Call:
         self.parsed_body: dict[str, Any] = {}
         self.status = 200
         self.change_query: ChangeQuery | None = None
+        self.has_changed = True
+
+    @contextmanager
+    def changing_overrides(self) -> Iterator[None]:
+        """Set `has_changed` to whether the block changes the overrides that are in force."""
+        before = self.mesh.overrides.values_in_force()
+        try:
+            yield
+        except AdminError as error:
+            # Another member may have refused an override that is in force here.
+            error.has_changed |= self.mesh.overrides.values_in_force() != before
+            raise
+        self.has_changed = self.mesh.overrides.values_in_force() != before
 
     def pool(self) -> Pool:
         """Return the pool that the path names."""

@@ -52,6 +52,8 @@ class ConfirmPolicy(NamedTuple):
     """Whether the change drains this node; the others are then only asked if they take clients."""
     skip_because: str = ""
     """The reason why this route needs no confirmation; empty if it needs one."""
+    is_read_only: bool = False
+    """Whether the route never changes anything, although its method is not GET."""
 
 
 BY_ALL_NODES: Final = ConfirmPolicy()

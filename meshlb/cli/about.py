@@ -6,6 +6,7 @@ lazy import ssl
 import click
 
 from meshlb import __version__
+from meshlb.cli import json_result
 from meshlb.native import is_compiled
 
 
@@ -15,15 +16,23 @@ def version_line() -> str:
 
 
 @click.command()
+@json_result.json_option
 def version() -> None:
     """Show the version of this program."""
-    click.echo(version_line())
+    python = sys.version.split()[0]
     # `--version` stays one line, because a running node parses it before an upgrade.
-    click.echo(f"Python {sys.version.split()[0]}, {ssl.OPENSSL_VERSION}")
+    json_result.print_or_add(
+        f"{version_line()}\nPython {python}, {ssl.OPENSSL_VERSION}\n",
+        version=__version__,
+        compiled=is_compiled(),
+        python=python,
+        openssl=ssl.OPENSSL_VERSION,
+    )
 
 
 @click.command("help")
 @click.argument("names", metavar="[COMMAND]...", nargs=-1)
+@json_result.json_option
 def help_(names: tuple[str, ...]) -> None:
     """Show the help of COMMAND, or list all commands."""
     context = click.get_current_context().find_root()
@@ -34,4 +43,5 @@ def help_(names: tuple[str, ...]) -> None:
         _, command, _ = context.command.resolve_command(context, [name])
         assert command is not None
         context = click.Context(command, context, name, **command.context_settings)
-    click.echo(context.get_help())
+    text = f"{context.get_help()}\n"
+    json_result.print_or_add(text, text=text)

@@ -15,10 +15,10 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple, Self
 from urllib.parse import quote, unquote, urlencode, urlsplit
 
-import click
 lazy import certifi
 
 from meshlb import __version__
+from meshlb.cli import json_result
 from meshlb.cli.exit_codes import (
     CommandUsageError,
     ConnectionLostError,
@@ -39,11 +39,23 @@ PREVIEW_PATH: Final = "/v1/configuration/preview"
 
 STATUS_PATH: Final = "/v1/status"
 
+CHANGED_HEADER: Final = "Meshlb-Changed"
+"""The header in which a node says whether a request has changed anything; 0.10.0 sends none."""
+
 TIMEOUT_S: Final = 10.0
 CHANGE_TIMEOUT_S: Final = 20.0
 """The time-out of a change, which also waits for slow disks and for other members to confirm."""
 
 EXPECTED_ADDRESS_FORMS: Final = "expected http://HOST:PORT, HOST:PORT or unix:/PATH"
+
+
+class _RawResponse(NamedTuple):
+    """A response whose body has not been parsed."""
+
+    status: int
+    body: bytes
+    has_changed: bool | None
+    """The value of `CHANGED_HEADER`, or None if the response lacks it."""
 
 
 class ApiResponse(dict[str, object]):
@@ -248,8 +260,9 @@ class AdminClient:
 
         self._refuse_old_node(path)
         may_be_applied = method != "GET" and not path.startswith(PREVIEW_PATH)
+        has_changed = None
         try:
-            status, content = self._exchange(method, path, body, timeout_s)
+            status, content, has_changed = self._exchange(method, path, body, timeout_s)
             if path.startswith(STATUS_PATH):
                 self._check_release(status, content)
             return self._parse_response(status, content, warns=method != "GET" and not is_interim)
@@ -258,20 +271,23 @@ class AdminClient:
         except NodeRefusedError as error:
             # After a time-out (which has no error code), the node may still have applied the
             # change. So it may after "undecided", which means that the cluster has lost its
-            # majority during a `meshlb push`.
-            if error.code not in ("", "undecided") or isinstance(error, NodeUnreachableError):
+            # majority during a `meshlb push`, and after an "internal" error.
+            is_open = error.code in ("", "undecided", "internal")
+            if not is_open or isinstance(error, NodeUnreachableError):
                 may_be_applied = False
             raise
         finally:
             if may_be_applied:
                 self.may_have_changed = True
+            if has_changed or (has_changed is None and may_be_applied):
+                json_result.note_change()
 
     def send_for_bytes(
         self, method: str, path: str, *, body: bytes, timeout_s: float, **params: str
     ) -> bytes:
-        """Send a request like `send`, but return the body of the response without parsing it."""
+        """Send a request that changes nothing, and return its response's body unparsed."""
         self._refuse_old_node(path)
-        status, content = self._exchange(method, f"{path}?{urlencode(params)}", body, timeout_s)
+        status, content, _ = self._exchange(method, f"{path}?{urlencode(params)}", body, timeout_s)
         if status != 200:
             self._parse_response(status, content)  # This raises the error in the response.
         return content
@@ -280,7 +296,8 @@ class AdminClient:
         """Check the node's release before the first request, which an old node may misread."""
         needs_check = path.startswith("/v1/") and not path.startswith(STATUS_PATH)
         if needs_check and not self._is_release_checked:
-            self._check_release(*self._exchange("GET", STATUS_PATH, None, TIMEOUT_S))
+            status, content, _ = self._exchange("GET", STATUS_PATH, None, TIMEOUT_S)
+            self._check_release(status, content)
 
     def _check_release(self, status: int, body: bytes) -> None:
         """Raise `NodeRefusedError` if this response to `STATUS_PATH` names too old a release."""
@@ -315,9 +332,7 @@ class AdminClient:
         # path prefix in the address is the cause.
         if code == "not_found" and not self._path_prefix:
             message = f"{self.address}: the node's release is too old for this command; upgrade it"
-        raise NodeRefusedError(
-            "".join([message, *(f"\nmeshlb: {fault}" for fault in faults)]), code=code
-        )
+        raise NodeRefusedError(message, code=code, faults=faults)
 
     def warn(self, warning: str) -> None:
         """Print a warning on stderr, unless this command has printed it before."""
@@ -327,15 +342,13 @@ class AdminClient:
 
     def get_text(self, path: str) -> str:
         """Return the response to GET `path` as text; raises the same errors as `send`."""
-        status, text = self._exchange("GET", path, None, TIMEOUT_S)
+        status, text, _ = self._exchange("GET", path, None, TIMEOUT_S)
         if status != 200:
             raise NodeRefusedError(f"{self.address}: status {status} for {path}")
         return text.decode(errors="replace")
 
-    def _exchange(
-        self, method: str, path: str, body: object, timeout_s: float
-    ) -> tuple[int, bytes]:
-        """Send one request on a new connection, and return the status and body of the response."""
+    def _exchange(self, method: str, path: str, body: object, timeout_s: float) -> _RawResponse:
+        """Send one request on a new connection, and return the response."""
         target = self._path_prefix + path
         headers = dict(self._headers)
         content = None
@@ -359,7 +372,9 @@ class AdminClient:
                     # A node that refuses a long body answers, and closes, before reading it all.
                     connection.request(method, target, content, headers)
                 response = connection.getresponse()
-                return response.status, response.read()
+                changed = response.getheader(CHANGED_HEADER)
+                has_changed = None if changed is None else changed != "false"
+                return _RawResponse(response.status, response.read(), has_changed)
         except TimeoutError:
             raise NodeTimeoutError(f"{self.address}: no answer within {timeout_s:g} s") from None
         except (OSError, UnicodeError) as error:
@@ -448,11 +463,3 @@ def _parse_error_response(response: Any) -> list[str]:
     """Return the code, the message and any faults (such as a file's errors) of a response."""
     error = response["error"]
     return [str(error["code"]), str(error["message"]), *map(str, error.get("faults", ()))]
-
-
-def show_json(response: object) -> None:
-    """Print a response as JSON, with control characters escaped so that terminals are safe."""
-    text = json.dumps(response, indent=2, ensure_ascii=False)
-    unprintable = {char for char in set(text) if not char.isprintable() and char != "\n"}
-    # Replace each of them by its JSON escape, without the quotes.
-    click.echo(text.translate({ord(char): json.dumps(char)[1:-1] for char in unprintable}))

@@ -4,6 +4,8 @@ Only the module of the command that runs is imported, so that it starts quickly.
 """
 
 import functools
+import sys
+from collections.abc import Sequence
 from importlib import import_module
 from typing import Any, Final, NoReturn
 lazy from difflib import get_close_matches
@@ -190,11 +192,12 @@ class RootCommandGroup(CommandGroup):
                 return command
         return None
 
-    def main(self, *args: Any, **kwargs: Any) -> NoReturn:
+    def main(self, args: Sequence[str] | None = None, *more: Any, **kwargs: Any) -> NoReturn:
         """Run the command line and exit."""
         # Have click raise its errors instead of printing them and exiting.
         kwargs["standalone_mode"] = False
-        exit_codes.run_and_exit(functools.partial(super().main, *args, **kwargs))
+        command = functools.partial(super().main, args, *more, **kwargs)
+        exit_codes.run_and_exit(command, sys.argv[1:] if args is None else args)
 
 
 @click.group(cls=RootCommandGroup, context_settings={"help_option_names": ["-h", "--help"]})

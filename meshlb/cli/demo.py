@@ -7,6 +7,7 @@ from typing import Any
 
 import click
 
+from meshlb.cli import json_result
 from meshlb.cli.options import SecondsRange
 lazy from meshlb.demo.director import DemoOptions, run_demo
 
@@ -48,6 +49,7 @@ lazy from meshlb.demo.director import DemoOptions, run_demo
     help="Kill a node, later a backend, and start each again.",
 )
 @click.option("--no-browser", is_flag=True, help="Do not open the shop in a browser.")
+@json_result.json_option
 def demo(**options: Any) -> None:
     """Watch clients keep their backend while nodes die, and their session while backends die.
 

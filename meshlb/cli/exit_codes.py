@@ -1,15 +1,20 @@
-"""How every command ends: with an exit code from `MEANINGS`, and any error as a line on stderr."""
+"""How every command ends: with an exit code from `MEANINGS`, and any error as a line on stderr.
+
+With `--json`, it also prints one object (see `json_result`), which has an `error` unless the exit
+code is 0.
+"""
 
 import errno
 import io
 import os
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
-from typing import Final, NoReturn
+from typing import Final, NamedTuple, NoReturn
 
 import click
 
+from meshlb.cli import json_result
 from meshlb.logs import journald
 from meshlb.text.terminal import legible_lines
 
@@ -28,38 +33,70 @@ MEANINGS: Final = (
         " of `drill` or `demo` has failed, a live member has not confirmed a step of `keys`, or"
         " `rebalance` has left the nodes uneven.",
     ),
-    ("2", "The command line or the configuration is wrong."),
+    ("2", "The command line or a file is wrong, or the nodes refuse the configuration."),
     ("3", "A wait has timed out."),
     ("4", "A node lacks a change or was silent in a wait, or a copy or a list is incomplete."),
     (str(INTERRUPTED_EXIT_CODE), "Ctrl-C has ended the command."),
 )
 """The exit codes, for `meshlb --help`. A command's own help may add further meanings."""
 
+ERROR_CODES: Final = {
+    1: "failed",
+    2: "usage",
+    3: "timeout",
+    4: "incomplete",
+    INTERRUPTED_EXIT_CODE: "interrupted",
+}
+"""The `code` in the JSON of an error that has no code of its own, by exit code."""
+
+FAULTY_CONFIGURATION: Final = "faulty_configuration"
+FAULTY_FILE: Final = "faulty_file"
+"""The code for a wrong file that is not a configuration, such as a backup."""
+
+WRONG_FILE_CODES: Final = frozenset(
+    {FAULTY_CONFIGURATION, FAULTY_FILE, "needs_upgrade", "needs_restart"}
+)
+"""The codes of the refusals with exit code 2: repeating the command with this file cannot help."""
+
+NEXT_LINE: Final = "\nmeshlb: "
+"""The text between two lines of an error."""
+
 
 class NodeRefusedError(click.ClickException):
-    """The node refused, or cannot be reached; exit code 1.
+    """The node refused, or cannot be reached; exit code 1, or 2 for `WRONG_FILE_CODES`.
 
     `code` is the code in the admin API's error response, such as "not_found". It is empty after a
-    failure such as a time-out, which has no such response.
+    failure such as a time-out, which has no such response. Each of `faults` is printed as a line
+    after `message`, which may then be empty; `summary` is the message without them.
     """
 
-    exit_code = 1
+    default_code = "failed"
+    """The `code` for `--json` if there is no other."""
 
-    def __init__(self, message: str, *, code: str = "") -> None:
-        super().__init__(message)
+    def __init__(self, message: str, *, code: str = "", faults: Iterable[str] = ()) -> None:
+        self.summary = message
         self.code = code
+        self.faults = tuple(faults)
+        self.exit_code = 2 if code in WRONG_FILE_CODES else 1
+        super().__init__(NEXT_LINE.join(filter(None, (message, *self.faults))))
 
 
 class NodeUnreachableError(NodeRefusedError):
     """Nothing accepts connections at the node's admin address."""
 
+    default_code = "unreachable"
+
 
 class ConnectionLostError(NodeUnreachableError):
     """The connection ended without a response, so the node may have carried out the request."""
 
+    default_code = "no_answer"
+
 
 class NodeTimeoutError(NodeRefusedError):
     """The node has not answered in time, so it may have carried out the request."""
+
+    default_code = "no_answer"
 
 
 class IncompleteChangeError(click.ClickException):
@@ -74,21 +111,33 @@ class CommandUsageError(click.ClickException):
     exit_code = 2
 
 
-def run_and_exit(command: Callable[[], object]) -> NoReturn:
-    """Run a command, and exit. If the command returns a number, that is the exit code."""
+class _Failure(NamedTuple):
+    """Why a command does not exit with 0."""
+
+    exit_code: int
+    code: str
+    message: str
+    faults: Sequence[str] = ()
+
+    @property
+    def error(self) -> dict[str, object]:
+        """The field `error` of `--json`, which has the shape of the admin API's errors."""
+        return {"code": self.code, "message": self.message, "faults": self.faults}
+
+
+def run_and_exit(command: Callable[[], object], arguments: Sequence[str]) -> NoReturn:
+    """Run a command, and exit. If the command returns a number, that is the exit code.
+
+    `arguments` is the command line, so that even a mistake in it can be reported as JSON.
+    """
     open_missing_streams()
     if isinstance(sys.stdout, io.TextIOWrapper) and sys.stdout.errors == "strict":
         # Escape the characters that the locale lacks, such as `→`, as Python does on stderr.
         sys.stdout.reconfigure(errors="backslashreplace")
     try:
-        result = command()
+        exit_code = _run_and_print_json(command, arguments)
         sys.stdout.flush()
-        sys.exit(result if isinstance(result, int) else 0)
-    except click.ClickException as error:
-        print_error(error.format_message())
-        sys.exit(error.exit_code)
-    except click.Abort, KeyboardInterrupt:
-        sys.exit(INTERRUPTED_EXIT_CODE)
+        sys.exit(exit_code)
     except BrokenPipeError:
         _discard_stdout()  # The reader of our output, such as `head`, has seen enough.
         sys.exit(1)
@@ -98,6 +147,46 @@ def run_and_exit(command: Callable[[], object]) -> NoReturn:
         _discard_stdout()
         print_error("the disk is full: the output could not be written")
         sys.exit(1)
+
+
+def _run_and_print_json(command: Callable[[], object], arguments: Sequence[str]) -> int:
+    """Run a command, print its object if it has `--json`, and return its exit code."""
+    with json_result.collecting() as result:
+        try:
+            failure = _failure_for_exit_code(command())
+        except click.ClickException as error:
+            print_error(error.format_message())
+            failure = _failure_for_error(error)
+            # The error may have ended the parsing before `--json` was reached.
+            result.is_requested |= json_result.has_json_flag(arguments)
+        except click.Abort, KeyboardInterrupt:
+            failure = _Failure(INTERRUPTED_EXIT_CODE, "interrupted", "the command was interrupted")
+        except Exception as error:
+            if result.is_requested:
+                # A bug may have struck anywhere, so nothing is certain.
+                result.has_changed = True
+                message = f"unexpected {type(error).__name__}; stderr has the details"
+                result.print(_Failure(1, "internal", message).error)
+            raise
+
+    if result.is_requested:
+        result.print(failure.error if failure else None)
+    return failure.exit_code if failure else 0
+
+
+def _failure_for_error(error: click.ClickException) -> _Failure:
+    message = error.format_message().replace(NEXT_LINE, "\n")
+    if isinstance(error, NodeRefusedError):
+        return _Failure(error.exit_code, error.code or error.default_code, message, error.faults)
+    return _Failure(error.exit_code, ERROR_CODES[error.exit_code], message)
+
+
+def _failure_for_exit_code(returned: object) -> _Failure | None:
+    """Return the failure for what a command has returned; None if that means success."""
+    if not isinstance(returned, int) or returned == 0:
+        return None
+    message = "the command has not succeeded; see its result"
+    return _Failure(returned, ERROR_CODES.get(returned, "failed"), message)
 
 
 @contextmanager

@@ -14,6 +14,7 @@ from click.core import ParameterSource
 
 from meshlb.cli.client import AdminClient, ClientTls
 from meshlb.cli.exit_codes import CommandUsageError, IncompleteChangeError, NodeUnreachableError
+from meshlb.cli.json_result import json_option
 from meshlb.cli.own_node import CERT_AND_KEY_VARIABLES, ENVIRONMENT_FILE_META_KEY, read_variables
 from meshlb.cli.setup.new_node import advice_for_unreachable_node
 from meshlb.cli.setup.node_files import CONFIG_FILE, DEFAULT_FOLDER
@@ -186,7 +187,7 @@ def _with_admin_options[R](function: Callable[..., R], *, is_repeatable: bool) -
     @_tls_option("ca", "The CA of the admin API's certificate. Default: the public CAs.")
     @_tls_option("cert", "A client certificate, if the admin API requires one.")
     @_tls_option("key", "The key of that certificate, unless it is in the same file.")
-    @click.option("--json", "as_json", is_flag=True, help="Print the result as JSON.")
+    @functools.partial(json_option, passes_flag=True)
     @functools.wraps(function)
     def wrapper(*args: Any, admin: Any, token_file: Path | None, **kwargs: Any) -> R:
         token = None if token_file is None else read_token(token_file)
@@ -220,7 +221,7 @@ def _with_admin_options[R](function: Callable[..., R], *, is_repeatable: bool) -
                 "MESHLB_ADMIN"
             ):
                 raise
-            raise NodeUnreachableError(
+            raise type(error)(
                 f"{error}; {_missing_address_advice(admin) or advice_for_unreachable_node()}"
             ) from None
 

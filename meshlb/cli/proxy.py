@@ -16,6 +16,7 @@ from urllib.parse import urlsplit
 
 import click
 
+from meshlb.cli import json_result
 from meshlb.cli.exit_codes import CommandUsageError, NodeRefusedError
 from meshlb.cli.setup.starter_config import COOKIE_RULE, ROOM_RULE, listener_and_pool
 from meshlb.records import dataclass
@@ -128,6 +129,7 @@ class ListenAddress:
 @click.option(
     "--print-config", is_flag=True, help="Print the equivalent configuration file and exit."
 )
+@json_result.json_option
 def proxy(servers: Sequence[str], listen: str | None, *, rooms: bool, print_config: bool) -> None:
     """Put a sticky proxy in front of your servers, until Ctrl-C.
 
@@ -152,9 +154,8 @@ def proxy(servers: Sequence[str], listen: str | None, *, rooms: bool, print_conf
             )
             if print_config:
                 sticky_rule = ROOM_RULE if rooms else COOKIE_RULE
-                click.echo(
-                    FILE_HEADER + _listener_and_pool_toml(listen_at, origins, sticky_rule), nl=False
-                )
+                text = FILE_HEADER + _listener_and_pool_toml(listen_at, origins, sticky_rule)
+                json_result.print_or_add(text, text=text)
                 return
             admin_port = ports.allocate(ADMIN_PORT, avoided={*local_server_ports, listen_at.port})
         except ListenError as error:

@@ -15,7 +15,8 @@ lazy import structlog
 lazy import trio
 
 from meshlb import fips_mode
-from meshlb.cli.exit_codes import NodeRefusedError, echo, print_error
+from meshlb.cli import json_result
+from meshlb.cli.exit_codes import FAULTY_CONFIGURATION, NodeRefusedError, echo
 from meshlb.errors import ConfigError, MeshlbError, first_of
 lazy from meshlb import native
 lazy from meshlb.admin.parts import AdminParts
@@ -60,6 +61,7 @@ LOG_FORMATS: Final = ("auto", "text", "json")
     show_default=True,
     help="`auto` writes text to a terminal, and JSON elsewhere.",
 )
+@json_result.json_option
 def run(config: Path, log_level: str, log_format: str) -> None:
     """Run a node with the file CONFIG, until SIGTERM or Ctrl-C."""
     log = structlog.get_logger()
@@ -98,6 +100,7 @@ def run_node(
     Raises:
         NodeRefusedError: the node could not start, or failed later.
     """
+    json_result.note_change()  # Even a start that fails may write to the node's folder.
     try:
         trio.run(
             partial(process.run, settings, file, on_ready=ready), clock=clock_for(settings.cluster)
@@ -125,6 +128,7 @@ def run_node(
     help="Check away from a node, as in CI: only name the files that are absent, such as"
     " credentials and the `own_file`, and skip the checks of this machine.",
 )
+@json_result.json_option
 def check(config: Path, folder: Path | None, is_checkout: bool) -> None:
     """Check the configuration file CONFIG and list all its errors.
 
@@ -148,9 +152,10 @@ def check(config: Path, folder: Path | None, is_checkout: bool) -> None:
         absent = ", ".join(sorted(map(str, checkout.absent)))
         suffix = f"; absent, and not checked: {absent}" if absent else ""
         echo(f"{config}: good" + suffix)
+        json_result.add_fields({"warnings": [], "absent": sorted(map(str, checkout.absent))})
         return
 
-    for warning in (
+    warnings = (
         *advice.warnings(settings),
         *advice.weak_udp_health_checks(settings),
         *advice.exposed_secrets(settings, config),
@@ -161,7 +166,9 @@ def check(config: Path, folder: Path | None, is_checkout: bool) -> None:
         *(f"{warning}; {remedy}" for warning, remedy in address_warnings(settings)),
         *ignored_variables(settings.listeners),
         *fips_mode.compliance_warnings(),
-    ):
+    )
+    json_result.add_fields({"warnings": warnings})
+    for warning in warnings:
         echo(f"meshlb: warning: {warning}", err=True)
     click.echo(f"{config}: good")
 
@@ -251,9 +258,10 @@ def _startup_faults(document: Document, directory: Path) -> Iterator[str]:
 
 
 def report(config: Path, error: ConfigError) -> NoReturn:
-    """Print every fault on a line of its own, and exit with code 2."""
-    for fault in error.faults:
+    """End the command with exit code 2, and every fault on a line of its own."""
+    faults = (
         # A fault may already begin with the name of its file.
-        prefix = "" if fault.startswith((f"{config}:", "/")) else f"{config}: "
-        print_error(f"{prefix}{fault}")
-    raise click.exceptions.Exit(2)
+        fault if fault.startswith((f"{config}:", "/")) else f"{config}: {fault}"
+        for fault in error.faults
+    )
+    raise NodeRefusedError("", code=FAULTY_CONFIGURATION, faults=faults) from None

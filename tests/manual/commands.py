@@ -73,6 +73,8 @@ def sentences(text: str) -> str:
 def option_rows(context: click.Context) -> list[tuple[str, str]]:
     options = (each for each in context.command.params if isinstance(each, click.Option))
     records = filter(None, (each.get_help_record(context) for each in options))
+    # Every command has `--json`, which has a section of its own.
+    records = (record for record in records if record[0] != "--json")
     return [(f"`{in_words(names)}`", sentences(in_words(meaning))) for names, meaning in records]
 
 

@@ -203,6 +203,7 @@ def document() -> Schema:
     roles = (
         "Each operation names the least role that it needs: `read`, `steer` or `everything`."
         " A successful response has the token's role in its field `Meshlb-Role`."
+        " Except for GET, `Meshlb-Changed: false` says that a request has changed nothing."
     )
     return {
         "openapi": "3.1.0",

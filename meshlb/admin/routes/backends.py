@@ -81,6 +81,7 @@ async def _set_state(call: Call) -> BackendOrder:
     state = await _requested_state(call)
     pool, backend = call.backend()  # Look it up again, as a reload may have replaced it meanwhile.
     receipt = await _override_in_each(
+        call,
         pool.pools_sharing_backend(backend.name),
         lambda partner: override_states(call.mesh, partner.name, [backend.name], state),
     )
@@ -102,6 +103,7 @@ async def _set_all_states(call: Call) -> PoolOrder:
     state = await _requested_state(call)
     pool = call.pool()  # Look it up again, as a reload may have replaced it meanwhile.
     receipt = await _override_in_each(
+        call,
         (pool, *pool.partners),
         lambda partner: override_pool_states(call.mesh, partner, state),
     )
@@ -132,14 +134,15 @@ async def _impact(call: Call) -> Warnings:
 
 
 async def _override_in_each(
-    pools: Iterable[Pool], override: Callable[[Pool], Awaitable[Receipt]]
+    call: Call, pools: Iterable[Pool], override: Callable[[Pool], Awaitable[Receipt]]
 ) -> Receipt:
     """Call `override` for each pool; only members that acknowledge all count as acknowledged."""
     first_pool, *other_pools = pools
-    receipts = [await override(first_pool)]
-    # If a further pool fails, the request still goes into the audit log.
-    with after_change():
-        receipts += [await override(pool) for pool in other_pools]
+    with call.changing_overrides():
+        receipts = [await override(first_pool)]
+        # If a further pool fails, the request still goes into the audit log.
+        with after_change():
+            receipts += [await override(pool) for pool in other_pools]
     return merge_receipts(receipts)
 
 
@@ -188,6 +191,7 @@ async def _override_weight(call: Call, weight: int | None) -> WeightOrder:
     pool, backend = call.backend()
     configured = backend.configured_weight
     receipt = await _override_in_each(
+        call,
         pool.pools_sharing_backend(backend.name),
         lambda partner: override_setting(call.mesh, WEIGHT, partner.name, backend.name, weight),
     )
@@ -264,7 +268,7 @@ async def _move_sessions(call: Call) -> MovedView:
     "POST",
     f"{BACKEND_PATH}/probe",
     role=STEER,
-    confirm=ConfirmPolicy(skip_because="it changes no state"),
+    confirm=ConfirmPolicy(skip_because="it changes no state", is_read_only=True),
     is_repeated_step=True,
     query=[IGNORE_PARAMETER],
     allowed_in_lockdown=True,

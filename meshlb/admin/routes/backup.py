@@ -52,7 +52,7 @@ lazy from meshlb.redis.keys.saved_values import (
     write_page,
 )
 
-READ_ONLY: Final = ConfirmPolicy(skip_because="it only reads")
+READ_ONLY: Final = ConfirmPolicy(skip_because="it only reads", is_read_only=True)
 AGREED_PER_KEY: Final = ConfirmPolicy(skip_because="the members agree on each key")
 
 MSGPACK_MEDIA_TYPE: Final = "application/vnd.msgpack"

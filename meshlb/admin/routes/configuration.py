@@ -53,7 +53,7 @@ FILE_PARAMETERS: Final = (
     "/v1/reload",
     role=EVERYTHING,
     confirm=ConfirmPolicy(is_local=True, affects_all_pools=True),
-    errors={422: "faulty_configuration"},
+    errors={422: "faulty_configuration needs_upgrade needs_restart not_reloaded"},
     allowed_in_lockdown=True,
 )
 async def _reload(call: Call) -> dict[Literal["changes"], Sequence[str]]:
@@ -64,8 +64,9 @@ async def _reload(call: Call) -> dict[Literal["changes"], Sequence[str]]:
         is_partial = isinstance(error, PartlyAppliedError)
         message = "only partly reloaded" if is_partial else "not reloaded, and nothing was changed"
         raise AdminError(
-            422, "faulty_configuration", message, faults=tuple(error.faults), has_changed=is_partial
+            422, error.code, message, faults=tuple(error.faults), has_changed=is_partial
         ) from None
+    call.has_changed = bool(changes)
     return {"changes": (*map(str, changes), *call.config.reloader.warnings)}
 
 
@@ -85,7 +86,7 @@ async def _reload(call: Call) -> dict[Literal["changes"], Sequence[str]]:
     errors={
         404: "unknown_push",
         409: "busy outdated no_majority no_cluster",
-        422: "faulty_configuration",
+        422: "faulty_configuration not_checked",
         504: "undecided",
     },
 )
@@ -98,7 +99,7 @@ async def _push(call: Call) -> PushView:
     is_forced = call.flag("force")
     is_for_upgrade = call.flag("for_upgrade")
     content, attached_files, goes_back_to = await _files_to_push(call)
-    return await _pusher(call).push(
+    view = await _pusher(call).push(
         content,
         attachments=attached_files,
         by=author,
@@ -107,19 +108,21 @@ async def _push(call: Call) -> PushView:
         takes_addresses=call.flag(TAKE_ADDRESSES_PARAMETER.name),
         goes_back_to=goes_back_to,
     )
+    call.has_changed = view.has_changed
+    return view
 
 
 @route(
     "POST",
     "/v1/configuration/preview",
     role=EVERYTHING,
-    confirm=ConfirmPolicy(skip_because="it changes nothing"),
+    confirm=ConfirmPolicy(skip_because="it changes nothing", is_read_only=True),
     query=[FORCE_PARAMETER, TAKE_ADDRESSES_PARAMETER, BACK_TO_PARAMETER, AUTHOR_PARAMETER],
     body=FILE_PARAMETERS,
     errors={
         404: "unknown_push",
         409: "busy outdated no_majority no_cluster",
-        422: "faulty_configuration",
+        422: "faulty_configuration not_checked",
     },
 )
 async def _preview(call: Call) -> PushPreviewView:

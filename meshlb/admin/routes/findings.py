@@ -60,7 +60,7 @@ async def _unmute(call: Call) -> EndedMute:
     "POST",
     "/v1/webhook/test",
     role=STEER,
-    confirm=ConfirmPolicy(skip_because="it changes no state"),
+    confirm=ConfirmPolicy(skip_because="it changes no state", is_read_only=True),
     errors={409: "no_webhook webhook_failed"},
     allowed_in_lockdown=True,
 )

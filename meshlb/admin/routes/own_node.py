@@ -197,6 +197,9 @@ async def _set_own_state(call: Call) -> dict[Literal["state"], str]:
     if requested not in SETTABLE_NODE_STATES:
         raise bad_request('`state` must be one of "up", "draining"')
 
+    was_drained = call.parts.addresses.is_away
+    call.has_changed = was_drained != (requested == "draining")
+
     # A drained node gives its floating addresses to other nodes. Its readiness and the name server
     # follow the same flag, `is_away`.
     if requested == "draining":

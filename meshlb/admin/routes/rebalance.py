@@ -107,6 +107,7 @@ async def _begin_node_rebalance(call: Call) -> Annotated[RebalanceView, 200, 202
     view = await call.parts.rebalance.begin(
         kind=kind, rate=rate, is_forced=force, is_dry_run=dry_run
     )
+    call.has_changed = view.state == "running"
     call.status = 202 if view.state == "running" else 200
     return view
 

@@ -55,7 +55,9 @@ async def _set_split(call: Call) -> SplitOrder:
     # Refuse unknown fields, or a request with a misspelt `move` would succeed and move no session.
     if body or not isinstance(move, bool):
         raise bad_request("the body may only have `weights`, and `move` as `true` or `false`")
-    receipt = await call.parts.splits.set(call.path["split"], weights, moves_sessions=move)
+    with call.changing_overrides():
+        receipt = await call.parts.splits.set(call.path["split"], weights, moves_sessions=move)
+    call.has_changed |= move
     return _response_after_change(call, receipt)
 
 
@@ -69,7 +71,9 @@ async def _set_split(call: Call) -> SplitOrder:
 )
 async def _reset_split(call: Call) -> SplitOrder:
     """Return to the configured weights of a split."""
-    return _response_after_change(call, await call.parts.splits.reset(call.path["split"]))
+    with call.changing_overrides():
+        receipt = await call.parts.splits.reset(call.path["split"])
+    return _response_after_change(call, receipt)
 
 
 def _response_after_change(call: Call, receipt: Receipt) -> SplitOrder:

@@ -23,12 +23,13 @@ lazy import sqlite3
 import click
 lazy from redis import AuthenticationError, RedisError
 
+from meshlb.cli import json_result
 from meshlb.cli.backup import archive
 from meshlb.cli.backup.archive import ArchiveError, Section
 from meshlb.cli.backup.cluster_store import ClusterStore
 from meshlb.cli.backup.tally import Tally
 from meshlb.cli.client import AdminClient, ClientTls
-from meshlb.cli.exit_codes import CommandUsageError, echo
+from meshlb.cli.exit_codes import FAULTY_FILE, CommandUsageError, NodeRefusedError, echo
 from meshlb.cli.options import admin_options, take_addresses_option
 from meshlb.cli.setup.keygen import new_secret
 from meshlb.cli.setup.node_files import (
@@ -113,7 +114,7 @@ def _copy_options(function: Callable[..., None]) -> Callable[..., None]:
             exists=name not in ("--state", "--key-file"), dir_okay=False, path_type=Path
         )
         function = click.option(name, metavar="PATH", type=path_type, help=help_text)(function)
-    return click.argument("place", metavar="FILE|URL")(function)
+    return function
 
 
 _folder_option = click.option(
@@ -124,7 +125,15 @@ _folder_option = click.option(
 )
 
 
+def _take_stdout_for_dash(ctx: click.Context, param: click.Parameter, place: str) -> str:
+    """Keep `--json` off stdout if that carries the backup. This is a callback for click."""
+    if place == "-":
+        json_result.take_stdout()
+    return place
+
+
 @click.command()
+@click.argument("place", metavar="FILE|URL", callback=_take_stdout_for_dash)
 @_copy_options
 @_folder_option
 def backup(
@@ -151,6 +160,7 @@ def backup(
 
 
 @click.command()
+@click.argument("place", metavar="FILE|URL")
 @_copy_options
 @click.option(
     "--check",
@@ -264,7 +274,7 @@ def _save_file(
     key = _read_or_create_key(options, is_backup=True, may_be_new=is_new_backup_file)
     if new_key_file and os.path.realpath(new_key_file) == os.path.realpath(file_name):
         raise CommandUsageError("expected different files for the backup and its key")
-    if file_name == "-" and sys.stdout.isatty():
+    if file_name == "-" and json_result.real_stdout().isatty():
         raise CommandUsageError("a backup is not text; name a file, or redirect the output")
 
     cluster = ClusterStore(client, force=options.force)
@@ -285,7 +295,7 @@ def _save_file(
     # Treat SIGTERM like Ctrl-C, so that the partial file is removed.
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     output = (
-        nullcontext(sys.stdout.buffer)
+        nullcontext(json_result.real_stdout().buffer)
         if file_name == "-"
         else archive.atomic_replace(Path(file_name))
     )
@@ -306,6 +316,8 @@ def _save_file(
                 {new_key_file.name: (PRIVATE_MODE, base64.b64encode(key) + b"\n")},
             )
             echo(f"{new_key_file}: made a new key; keep a copy apart from the backups", err=True)
+    if file_name != "-":
+        json_result.note_change()
 
 
 def _restore_file(
@@ -324,7 +336,9 @@ def _restore_file(
         try:
             counts = archive.verify(file, key)
         except ArchiveError as error:
-            raise ArchiveError(f"{file_name}: {error.message}; nothing was changed") from None
+            raise NodeRefusedError(
+                f"{file_name}: {error.message}; nothing was changed", code=FAULTY_FILE
+            ) from None
         files = archive.read_config_files(file, key)
         if files is not None and init_options.without_floating:
             files = configuration.without_floating_addresses(files, init_options.folder)
@@ -481,6 +495,7 @@ def _copy_redis(
                     if database >= records.DATABASE_COUNT:
                         tally.add_failure("values", count, f"meshlb has no database {database}")
 
+            json_result.note_change()  # Each pass writes at least the state file.
             with tally.progress(source.count()):
                 copy_pass.run(tally)
             for pattern in sorted(state.unmatched_patterns):

@@ -10,12 +10,10 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import IO, Final
 
-import click
-
 from meshlb.cli.backup.cluster_store import ClusterStore
 from meshlb.cli.backup.tally import Tally
 from meshlb.cli.client import AdminClient
-from meshlb.cli.exit_codes import CommandUsageError
+from meshlb.cli.exit_codes import FAULTY_FILE, CommandUsageError, NodeRefusedError
 from meshlb.cli.identifiers import resolve_pool
 from meshlb.migration.draft import to_label
 from meshlb.migration.haproxy.table_dump import TableDump, TableDumpError, parse_table
@@ -41,9 +39,9 @@ def read_table(file: IO[bytes], name: str) -> TableDump:
             )
         return parse_table(text_of(Path(name), content))
     except TableDumpError as error:
-        raise click.ClickException(f"{name}: {error}") from None
+        raise NodeRefusedError(f"{name}: {error}", code=FAULTY_FILE) from None
     except ValueError as error:
-        raise click.ClickException(str(error)) from None
+        raise NodeRefusedError(str(error), code=FAULTY_FILE) from None
 
 
 def load_table(

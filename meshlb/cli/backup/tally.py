@@ -1,6 +1,5 @@
 """Counts what a copy has done, for its progress bar and its summary."""
 
-import json
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
@@ -9,6 +8,7 @@ from typing import Final
 from rich.console import Console
 from rich.progress import MofNCompleteColumn, Progress
 
+from meshlb.cli import json_result
 from meshlb.cli.exit_codes import IncompleteChangeError, echo
 from meshlb.wire.backup import CopyOutcome
 
@@ -100,7 +100,8 @@ class Tally:
         ]
         lines = [*(lines or ["there was nothing to copy"]), *self._remarks]
         if as_json:
-            lines = [json.dumps({**counts, **self._json_fields, "faults": self._faults}, indent=2)]
-        echo("\n".join(lines), err=err)
+            json_result.add_fields({**counts, **self._json_fields, "faults": self._faults})
+        else:
+            echo("\n".join(lines), err=err)
         if self._faults:
             raise IncompleteChangeError("\n  ".join(["not everything was copied:", *self._faults]))

@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
-from meshlb.cli import plain_text
-from meshlb.cli.client import AdminClient, ClientTls, show_json
+from meshlb.cli import json_result, plain_text
+from meshlb.cli.client import AdminClient, ClientTls
 from meshlb.cli.drill.traffic_flags import SESSIONS_MAX, shell_command, traffic_flags
 from meshlb.cli.exit_codes import NodeRefusedError, echo
 from meshlb.cli.options import (
@@ -344,7 +344,7 @@ def _prepare_machine(options: dict[str, Any]) -> PreparedDrill:
 def _print(fields: dict[str, Any], lines: Sequence[str], *, as_json: bool) -> None:
     """Print a report: its `fields` as JSON, or else its `lines` of text."""
     if as_json:
-        show_json(fields)
+        json_result.add_fields(fields)
         return
     for line in lines:
         plain_text.print_line(line)

@@ -22,7 +22,7 @@ import trio
 from meshlb.cli.client import AdminClient
 from meshlb.cli.drill.options import DrillOptions
 from meshlb.cli.drill.scenarios import Drill, DrillOutcome
-from meshlb.cli.exit_codes import NodeRefusedError
+from meshlb.cli.exit_codes import FAULTY_CONFIGURATION, NodeRefusedError
 from meshlb.config import Settings, load
 from meshlb.config.schema import PoolSettings
 from meshlb.errors import ConfigError
@@ -71,7 +71,7 @@ def read(path: Path, pool: str | None) -> DrilledConfig:
     try:
         settings = load(path)
     except ConfigError as error:
-        raise NodeRefusedError(f"{path}: {error.faults[0]}") from None
+        raise NodeRefusedError(f"{path}: {error.faults[0]}", code=FAULTY_CONFIGURATION) from None
     pool_name, pool_settings = _choose_pool(settings, pool)
 
     remarks = []

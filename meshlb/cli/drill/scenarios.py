@@ -16,6 +16,7 @@ from rich.console import Console
 from rich.live import Live
 from rich.text import Text
 
+from meshlb.cli import json_result
 from meshlb.cli.client import AdminClient
 from meshlb.cli.drill.fault import CommandedFault
 from meshlb.cli.drill.nodes import DrillNodes, TemporaryOverride
@@ -55,6 +56,7 @@ def run_drill(
     async def run() -> DrillOutcome:
         return await Drill(traffic_options, admin_clients).run()
 
+    json_result.note_change()  # Even a drill without a fault leaves pins and keys behind.
     return trio.run(run)
 
 

@@ -21,8 +21,15 @@ import click
 from click.core import ParameterSource
 
 from meshlb import __version__
+from meshlb.cli import json_result
 from meshlb.cli.client import AdminClient, ClientTls
-from meshlb.cli.exit_codes import CommandUsageError, NodeRefusedError, echo, print_error
+from meshlb.cli.exit_codes import (
+    FAULTY_CONFIGURATION,
+    CommandUsageError,
+    NodeRefusedError,
+    echo,
+    print_error,
+)
 from meshlb.cli.options import DEFAULT_ADMIN, admin_options
 from meshlb.cli.queries import fetch_status
 from meshlb.cli.run import CONFIG_PATH_TYPE, address_warnings
@@ -131,12 +138,15 @@ def doctor(client: AdminClient, as_json: bool, config: Path, sites: Sequence[str
 
     CONFIG is the node's configuration file, if it is not in the default place. Checks limits, disk,
     clock, certificates and secrets, the clocks of the other members and whether they can be
-    reached, and the status of the running node. The exit code is 1 if a problem is found.
+    reached, and the status of the running node. The exit code is 1 if a problem is found, and 2 if
+    CONFIG has errors.
     """
     notes: list[str] = []
-    found = _collect_findings(client, config, [_parse_site(site) for site in sites], notes)
+    config_faults: list[str] = []
+    addresses = [_parse_site(site) for site in sites]
+    found = _collect_findings(client, config, addresses, notes, config_faults)
     if as_json:
-        click.echo(json.dumps({"findings": found, **({"notes": notes} if sites else {})}))
+        json_result.add_fields({"findings": found, **({"notes": notes} if sites else {})})
     else:
         for note in notes:
             echo(f"note: {note}")
@@ -147,6 +157,10 @@ def doctor(client: AdminClient, as_json: bool, config: Path, sites: Sequence[str
             # A note means that the DNS records could not be verified completely.
             dns_prefix = "DNS records, " if sites and not notes else ""
             click.echo(f"no problems found in {dns_prefix}{checked}")
+    if config_faults:
+        raise NodeRefusedError(
+            f"{config} has errors", code=FAULTY_CONFIGURATION, faults=config_faults
+        )
     return 1 if found else 0
 
 
@@ -160,11 +174,16 @@ def _parse_site(argument: str) -> Address:
 
 
 def _collect_findings(
-    client: AdminClient, config: Path, sites: Sequence[Address], notes: list[str]
+    client: AdminClient,
+    config: Path,
+    sites: Sequence[Address],
+    notes: list[str],
+    config_faults: list[str],
 ) -> list[dict[str, str]]:
     """Run all checks, and return the "trouble" and the "remedy" of each problem.
 
-    What the check of `sites` cannot verify is appended to `notes`.
+    What the check of `sites` cannot verify is appended to `notes`, and the errors in `config` to
+    `config_faults`.
     """
     responses = NodeResponses()
     problems = []
@@ -180,6 +199,7 @@ def _collect_findings(
     try:
         settings = load(config, guard_foreign_paths=True)
     except ConfigError as error:
+        config_faults += error.faults
         remedy = f"correct {config}, and see `meshlb check`"
         problems += [doctor_finding(fault, remedy) for fault in error.faults]
     else:
@@ -221,7 +241,7 @@ def report(client: AdminClient, as_json: bool, output: Path | None, config: Path
     content_makers: dict[str, Callable[[], str]] = {
         "machine.txt": _describe_machine,
         "configuration.json": lambda: _as_json(settings),
-        "findings.json": lambda: _as_json(_collect_findings(client, config, (), [])),
+        "findings.json": lambda: _as_json(_collect_findings(client, config, (), [], [])),
         "log.txt": _read_journal,
         "metrics.txt": lambda: client.get_text("/metrics"),
     }
@@ -240,7 +260,8 @@ def report(client: AdminClient, as_json: bool, output: Path | None, config: Path
             data = redact_text(content).encode(errors="replace")
             entry.size, entry.mtime = len(data), int(time.time())
             archive.addfile(entry, io.BytesIO(data))
-    click.echo(_as_json({"report": str(path)}) if as_json else f"{path}: written, without secrets")
+    json_result.note_change()
+    json_result.print_or_add(f"{path}: written, without secrets\n", report=str(path))
 
 
 @contextmanager

@@ -6,8 +6,8 @@ from typing import Final
 import click
 from rich.text import Text
 
-from meshlb.cli import plain_text
-from meshlb.cli.client import AdminClient, show_json
+from meshlb.cli import json_result, plain_text
+from meshlb.cli.client import AdminClient
 from meshlb.cli.console import console
 from meshlb.cli.exit_codes import IncompleteChangeError, echo, print_error
 from meshlb.cli.inspect.health import event_line
@@ -65,7 +65,7 @@ def events(
     found = _fetch(client, period, all_nodes=all_nodes, limit=limit or default_limit, match=text)
 
     if as_json:
-        show_json({**found.json, "events": [event.json for event in found.events]})
+        json_result.add_fields({**found.json, "events": [event.json for event in found.events]})
     else:
         _show(found, period, text, with_nodes=all_nodes and len(found.nodes) + len(found.gaps) > 1)
         has_moves = any(event.subject == MOVES_SUBJECT for event in found.events)

@@ -28,6 +28,8 @@ class PluginCommand(click.Command):
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         """Report wrong arguments as UNKNOWN; their usual exit code would mean CRITICAL."""
         is_plugin = "--nagios" in args
+        if is_plugin:  # The plugin's line is the only output.
+            args = [argument for argument in args if argument != "--json"]
         try:
             return super().parse_args(ctx, args)
         except click.ClickException as error:

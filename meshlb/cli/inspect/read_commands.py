@@ -12,8 +12,8 @@ import click
 from rich.text import Text
 
 from meshlb import views
-from meshlb.cli import plain_text
-from meshlb.cli.client import AdminClient, show_json
+from meshlb.cli import json_result, plain_text
+from meshlb.cli.client import AdminClient
 from meshlb.cli.exit_codes import CommandUsageError, NodeRefusedError
 from meshlb.cli.identifiers import (
     FORWARD_PROXY_POOL,
@@ -66,7 +66,7 @@ def status(client: AdminClient, as_json: bool, shows_all: bool, is_plugin: bool)
     else:
         node_status = fetch_status(client) if as_json else fetch_grouped_status(client)
     if as_json:
-        show_json(node_status.json)
+        json_result.add_fields(node_status.json)
         return 0
 
     build = "compiled" if node_status.compiled else "pure Python"
@@ -296,7 +296,7 @@ def members(client: AdminClient, as_json: bool) -> None:
     """
     response = client.get("/v1/members", details="true")
     if as_json:
-        show_json(response)
+        json_result.add_fields(response)
     else:
         show.members(decode_each(views.MemberView, response["members"]))
 
@@ -318,7 +318,7 @@ def pools(client: AdminClient, as_json: bool, pool: str | None) -> None:
         response = {**response, "pools": [pools_by_name[pool]]}
 
     if as_json:
-        show_json(response)
+        json_result.add_fields(response)
         return
     nodes = decode(views.CountedNodesView, response["nodes"])  # Their load is in the figures.
     show.pools(decode_each(views.PoolView, response["pools"]), nodes)
@@ -346,7 +346,7 @@ def pins(
         params["pool"] = pool
     response = client.get("/v1/pins", **params)
     if as_json:
-        show_json(response)
+        json_result.add_fields(response)
     else:
         show.pins(decode_each(views.PinView, response["pins"]))
 
@@ -389,7 +389,7 @@ def explain(
     if url is not None and not (as_json and key is not None):
         routes = client.get("/v1/routes", url=url, client=source)
         if as_json:
-            show_json(routes)
+            json_result.add_fields(routes)
         else:
             show.routes(decode_each(views.RouteView, routes["routes"]))
     if key is None:
@@ -404,7 +404,7 @@ def explain(
 
     response = _fetch_explanation(client, pool, key)
     if as_json:
-        show_json(response)
+        json_result.add_fields(response)
     else:
         _show_explanation(decode(views.Explanation, response))
 
@@ -471,7 +471,7 @@ def heals(client: AdminClient, as_json: bool, shows_all: bool) -> None:
     """List healed partitions, and the pins that moved."""
     response = client.get("/v1/heals")
     if as_json:
-        show_json(response)
+        json_result.add_fields(response)
     elif healed := decode_each(views.HealedPartitionView, response["heals"]):
         show.healed_partitions(healed, moves_max=None if shows_all else show.MOVES_SHOWN)
     else:

@@ -18,8 +18,8 @@ from rich.console import Console, ConsoleOptions, RenderResult
 from rich.live import Live
 from rich.text import Text
 
-from meshlb.cli import plain_text
-from meshlb.cli.client import AdminClient, show_json
+from meshlb.cli import json_result, plain_text
+from meshlb.cli.client import AdminClient
 from meshlb.cli.console import console
 from meshlb.cli.exit_codes import NodeRefusedError
 from meshlb.cli.inspect import health, show
@@ -60,7 +60,7 @@ def top(client: AdminClient, as_json: bool, interval: float) -> None:
     """
     if as_json:
         parts = ("status", "members", "pools", "traffic")
-        show_json({part: client.get(f"/v1/{part}") for part in parts})
+        json_result.add_fields({part: client.get(f"/v1/{part}") for part in parts})
         return
 
     terminal = console()

@@ -8,7 +8,8 @@ from typing import Any, Final
 
 import click
 
-from meshlb.cli.client import AdminClient, show_json
+from meshlb.cli import json_result
+from meshlb.cli.client import AdminClient
 from meshlb.cli.exit_codes import CommandUsageError, NodeRefusedError, echo, print_error
 from meshlb.cli.options import NumberRange, duration_option, multi_admin_options, pool_option
 from meshlb.text.digits import whole_number
@@ -173,6 +174,7 @@ def rollout(clients: Sequence[AdminClient], as_json: bool, html: Path | None, **
         if signal.getsignal(signal_number) is not signal.SIG_IGN:
             signal.signal(signal_number, signal.default_int_handler)
 
+    refusal_code = ""
     try:
         report.reason = run_rollout(clients, Narrator(report, to_stderr=as_json), options)
         report.outcome = "planned" if options["dry_run"] else "passed"
@@ -182,6 +184,7 @@ def rollout(clients: Sequence[AdminClient], as_json: bool, html: Path | None, **
     except NodeRefusedError as refusal:
         report.outcome = "stopped"
         report.reason = refusal.message
+        refusal_code = refusal.code or refusal.default_code
     except KeyboardInterrupt:
         report.outcome = "interrupted"
 
@@ -194,11 +197,13 @@ def rollout(clients: Sequence[AdminClient], as_json: bool, html: Path | None, **
             _write_report(html, report)
     finally:
         if as_json:
-            show_json(asdict(report))
-        if exit_code:
+            json_result.add_fields(asdict(report))
+        if exit_code and not refusal_code:
             print_error(f"{report.outcome}: {report.reason}")
-        elif not as_json:
+        elif not (exit_code or as_json):
             echo(f"{report.outcome}: {report.reason}")
+    if refusal_code:
+        raise NodeRefusedError(f"{report.outcome}: {report.reason}", code=refusal_code)
     return exit_code
 
 

@@ -10,6 +10,7 @@ from typing import Final
 import click
 lazy from cryptography.hazmat.primitives.serialization import Encoding
 
+from meshlb.cli import json_result
 from meshlb.cli.exit_codes import CommandUsageError, NodeRefusedError, echo
 from meshlb.cli.setup.keygen import create_kubernetes_secret
 from meshlb.cli.setup.node_files import DEFAULT_FOLDER, PUBLIC_MODE, SECRET_MODE, write_files
@@ -55,6 +56,7 @@ def authority_files(folder: Path) -> dict[str, tuple[int, bytes]]:
     metavar="NAMESPACE/NAME",
     help="Store both files in this Secret, unless that exists. Works only in a pod.",
 )
+@json_result.json_option
 def make_ca(folder: Path | None, kubernetes: str | None) -> None:
     """Make a CA for TLS at the admin API and the Redis port.
 

@@ -10,6 +10,7 @@ from typing import Final
 
 import click
 
+from meshlb.cli import json_result
 from meshlb.cli.exit_codes import (
     CommandUsageError,
     IncompleteChangeError,
@@ -71,6 +72,7 @@ NAMED_LISTENERS_MAX: Final = 5
     metavar="NAME",
     help="The class of Ingress objects that the nodes take over. Other classes are closed.",
 )
+@json_result.json_option
 def import_(
     file: Path,
     more: tuple[Path, ...],
@@ -110,13 +112,17 @@ def import_(
     except UnreadableError as error:
         raise CommandUsageError(str(error)) from None
     if output is None:
-        click.echo(converted.text.encode(), nl=False)  # TOML is UTF-8, whatever the terminal is.
+        # TOML is UTF-8, whatever the terminal is.
+        json_result.print_or_add(converted.text.encode(), text=converted.text)
     else:
         companion_paths = [directory / name for name in converted.files]
         if existing := [path for path in companion_paths if os.path.exists(path) and not force]:
             raise CommandUsageError(f"{existing[0]} exists; --force overwrites it")
         _write(output, converted.text, converted.files)
     _print_notes(converted)
+    json_result.add_fields(
+        {"notes": [*converted.notes.lines()], "has_losses": converted.notes.has_losses}
+    )
     if strict and converted.notes.has_losses:
         raise IncompleteChangeError("some lines were not carried over; see the notes above")
 
@@ -159,6 +165,7 @@ def _write(output: Path, text: str, companions: Mapping[str, str]) -> None:
                 )
             target_to_write(output)  # As root, this refuses a link that may have been planted.
             output.write_text(text, encoding="utf-8")
+            json_result.note_change()
             return
         files = {name: (SECRET_MODE, content.encode()) for name, content in companions.items()}
         # Editors validate the configuration with this JSON Schema, to which its first line links.

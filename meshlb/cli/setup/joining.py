@@ -27,8 +27,9 @@ from urllib.parse import urlsplit
 
 import click
 
+from meshlb.cli import json_result
 from meshlb.cli.client import AdminClient
-from meshlb.cli.exit_codes import CommandUsageError, NodeRefusedError, echo
+from meshlb.cli.exit_codes import FAULTY_CONFIGURATION, CommandUsageError, NodeRefusedError, echo
 from meshlb.cli.options import secret_argument, take_addresses_option
 from meshlb.cli.pair_wording import describe_casting_vote
 from meshlb.cli.setup.authority import CA_FILE, ISSUER_FILE, authority_files
@@ -205,6 +206,7 @@ address_option = click.option(
 @take_addresses_option
 @click.option("--tls", is_flag=True, help="Encrypt the Redis port too, like the admin API.")
 @click.option("--redis", is_flag=True, help="Serve Redis clients at port 6379, with a password.")
+@json_result.json_option
 def init(
     folder: Path,
     address: str | None,
@@ -270,9 +272,9 @@ def init(
 
 
 def _print_invitation(token: str) -> None:
-    click.echo("On the next machine:\n")
     # Shells run `echo` themselves, so the token is in no process's arguments.
-    click.echo(f"    echo {token} | meshlb join -\n")
+    text = f"On the next machine:\n\n    echo {token} | meshlb join -\n\n"
+    json_result.print_or_add(text, token=token)
     click.echo(
         "The token is valid for an hour; keep it as secret as a password. A cluster of two nodes"
         " survives the loss of either only with a witness: run the same command with"
@@ -304,6 +306,7 @@ def _first_node_files(
 
 @click.command()
 @folder_option
+@json_result.json_option
 def invite(folder: Path) -> None:
     """Print a token for `meshlb join`.
 
@@ -315,9 +318,10 @@ def invite(folder: Path) -> None:
             f"{config}: there is no such file; {advice_for_unreachable_node(folder)}"
         )
     try:
-        click.echo(_make_join_token(config, load(config)))
+        token = _make_join_token(config, load(config))
     except ConfigError as error:
-        raise NodeRefusedError("; ".join(error.faults)) from None
+        raise NodeRefusedError("", code=FAULTY_CONFIGURATION, faults=error.faults) from None
+    json_result.print_or_add(f"{token}\n", token=token)
 
 
 @click.command()
@@ -336,6 +340,7 @@ def invite(folder: Path) -> None:
     " line on every machine once it has its new address; its node is restarted.",
 )
 @click.argument("words", metavar="TOKEN", nargs=-1, required=True, envvar="MESHLB_JOIN")
+@json_result.json_option
 def join(
     folder: Path, address: str | None, words: Sequence[str], *, witness: bool, renumber: bool
 ) -> None:

@@ -9,6 +9,7 @@ from pathlib import Path
 import click
 lazy import trio
 
+from meshlb.cli import json_result
 from meshlb.cli.exit_codes import CommandUsageError, echo
 from meshlb.cli.setup.node_files import PRIVATE_MODE, SECRET_MODE, node_folder_of, write_files
 from meshlb.model import CLUSTER_SECRET_BYTES
@@ -28,6 +29,7 @@ lazy from meshlb.kubernetes.api import Api, ApiError
     metavar="FILE",
     help="Write it to this new file, which only you can read, and in its own folder the node.",
 )
+@json_result.json_option
 def keygen(kubernetes: str | None, output: Path | None) -> None:
     """Print a new secret for a cluster, or an admin token."""
     secret = new_secret()
@@ -42,7 +44,7 @@ def keygen(kubernetes: str | None, output: Path | None) -> None:
         echo(f"{output}: written")
         return
     if kubernetes is None:
-        click.echo(secret)
+        json_result.print_or_add(f"{secret}\n", secret=secret)
         return
     tokens = {key: os.urandom(CLUSTER_SECRET_BYTES).hex() for key in ("token", "read-token")}
     create_kubernetes_secret(kubernetes, {"secret": secret, **tokens})
@@ -62,6 +64,8 @@ def create_kubernetes_secret(secret_name: str, keys: dict[str, str]) -> None:
         problem = f"expected NAMESPACE/NAME, such as meshlb/meshlb, got {secret_name!r}"
         raise click.BadParameter(problem, param_hint="--kubernetes")
     is_new = trio.run(_send_secret, secret_name, keys)
+    if is_new:
+        json_result.note_change()
     click.echo(f"Secret {secret_name} {'created' if is_new else 'exists, and stays as it is'}")
 
 

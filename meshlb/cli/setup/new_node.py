@@ -15,7 +15,12 @@ from typing import Final
 
 import click
 
-from meshlb.cli.exit_codes import CommandUsageError, IncompleteChangeError, NodeRefusedError
+from meshlb.cli import json_result
+from meshlb.cli.exit_codes import (
+    FAULTY_CONFIGURATION,
+    IncompleteChangeError,
+    NodeRefusedError,
+)
 from meshlb.cli.setup.node_files import (
     CONFIG_FILE,
     DEFAULT_FOLDER,
@@ -87,8 +92,8 @@ def new_node(folder: Path, files: Files, *, is_restore: bool = False) -> Iterato
             with suppress(OSError):
                 directory.rmdir()
         if isinstance(error, ConfigError):
-            raise CommandUsageError(
-                "\nmeshlb: ".join([*error.faults, "nothing was written"])
+            raise NodeRefusedError(
+                "nothing was written", code=FAULTY_CONFIGURATION, faults=error.faults
             ) from None
         if isinstance(error, OSError):
             reason = f"{error.filename or folder}: {error.strerror or error}"
@@ -237,6 +242,7 @@ def _wait_for_start(systemctl: subprocess.Popen[bytes]) -> bool:
 
 def run_systemctl(config: Path, *verb: str) -> None:
     """Run `systemctl VERB` for the node; if that fails, show its log and raise an error."""
+    json_result.note_change()
     with subprocess.Popen(["systemctl", *verb, SYSTEMD_UNIT]) as systemctl:
         try:
             if _wait_for_start(systemctl):

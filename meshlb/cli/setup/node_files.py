@@ -16,6 +16,7 @@ from typing import Final
 import click
 from click.core import ParameterSource
 
+from meshlb.cli import json_result
 from meshlb.cli.exit_codes import NodeRefusedError, echo
 from meshlb.cli.own_node import ENVIRONMENT_FILE_META_KEY
 lazy from meshlb.cli.client import AdminClient
@@ -87,6 +88,8 @@ def writing_files(folder: Path, files: Files, *, is_for_node: bool = False) -> I
         with drafts((node_folder or folder) / CONFIG_FILE, new_files) as staged:
             yield
             staged.commit()
+        if new_files:
+            json_result.note_change()
     except OSError as error:
         reason = f"{error.filename or folder}: {error.strerror or error}"
         raise NodeRefusedError(f"{reason}; nothing was written") from None
@@ -158,15 +161,17 @@ def letting_node_read(client: AdminClient, config: Path | None = None) -> Iterat
 def report_granted_access(granted: GrantedFiles) -> None:
     """Print the files to which the node keeps its new access."""
     for path in granted:
+        json_result.note_change()
         echo(f"{path}: gave the node access to it", err=True)
 
 
 def refresh_schema() -> None:
     """Update the JSON Schema file in the local node's folder, if there is one."""
     if (folder := local_folder()) is not None and os.path.isfile(folder / json_schema.FILE_NAME):
-        with suppress(NodeRefusedError):
+        with suppress(NodeRefusedError, OSError):
             content = json_schema.render().encode()
-            write_files(folder, {json_schema.FILE_NAME: (PUBLIC_MODE, content)})
+            if (folder / json_schema.FILE_NAME).read_bytes() != content:
+                write_files(folder, {json_schema.FILE_NAME: (PUBLIC_MODE, content)})
 
 
 def grant_access_to_named_files(

@@ -5,10 +5,12 @@ The text comes from `meshlb.config.reference`, so it always matches the installe
 
 import re
 import sys
+from functools import partial
 from typing import Final
 
 import click
 
+from meshlb.cli import json_result
 from meshlb.cli.exit_codes import CommandUsageError
 lazy from meshlb.config import json_schema
 lazy from meshlb.config.reference import render, without_links
@@ -28,7 +30,8 @@ _INDEX: Final = re.compile(r"\[[0-9]+\]")
 @click.command()
 @click.argument("name", required=False)
 @click.option("--schema", is_flag=True, help="Print all options as a JSON Schema, for editors.")
-def options(name: str | None, schema: bool) -> None:
+@partial(json_result.json_option, passes_flag=True)
+def options(name: str | None, schema: bool, as_json: bool) -> None:
     """Explain the configuration options and their defaults.
 
     NAME is a table or an option, such as `listener.routes` or `max_connections`. Without it, all
@@ -37,7 +40,8 @@ def options(name: str | None, schema: bool) -> None:
     if schema:
         if name is not None:
             raise CommandUsageError(f"--schema describes the whole file; leave out {name}")
-        click.echo(json_schema.render().encode(), nl=False)
+        text = json_schema.render()
+        json_result.print_or_add(text.encode(), text=text)
         return
     text = without_links(render())
     if name is not None:
@@ -48,10 +52,10 @@ def options(name: str | None, schema: bool) -> None:
             raise CommandUsageError(
                 f"there is no option {name}; `meshlb options` lists all of them"
             )
-    if sys.stdout.isatty():
+    if sys.stdout.isatty() and not as_json:
         click.echo_via_pager(text)
     else:
-        click.echo(text, nl=False)
+        json_result.print_or_add(text, text=text)
 
 
 def _chapters_of(name: str, text: str) -> list[str]:

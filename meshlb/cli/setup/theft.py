@@ -20,8 +20,9 @@ from collections.abc import Collection, Iterator, Mapping
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
-from meshlb.cli.client import AdminClient, show_json
-from meshlb.cli.exit_codes import CommandUsageError, NodeRefusedError, echo
+from meshlb.cli import json_result
+from meshlb.cli.client import AdminClient
+from meshlb.cli.exit_codes import FAULTY_CONFIGURATION, CommandUsageError, NodeRefusedError, echo
 from meshlb.cli.setup.authority import CA_FILE
 from meshlb.config import Settings, load
 from meshlb.config.credential_changes import replacements_after_theft
@@ -166,10 +167,12 @@ def replace_stolen(
         progress = reload(force=force)
     except NodeRefusedError as error:
         if given is None and as_json:  # The other machines need the code all the same.
-            show_json({"id": theft.new_id.hex(), "done": False, "code": str(code)})
-        raise NodeRefusedError(f"{error}. The new files are written: restart the node") from None
+            json_result.add_fields({"id": theft.new_id.hex(), "done": False, "code": str(code)})
+        raise NodeRefusedError(
+            f"{error}. The new files are written: restart the node", code=error.code
+        ) from None
     if as_json:
-        show_json({**progress, "code": str(code)} if given is None else progress)
+        json_result.add_fields({**progress, "code": str(code)} if given is None else progress)
     else:
         echo(_outcome(progress) if is_running else "The node is stopped; start it now.", err=True)
 
@@ -296,7 +299,7 @@ def _load_settings(config: Path) -> tuple[Settings, ClusterSettings, Path]:
     except OSError as error:
         raise NodeRefusedError(f"{config}: {error.strerror}; run this as root") from None
     except ConfigError as error:
-        raise NodeRefusedError("; ".join(error.faults)) from None
+        raise NodeRefusedError("", code=FAULTY_CONFIGURATION, faults=error.faults) from None
     if settings.cluster is None or settings.cluster.secrets_file is None:
         raise NodeRefusedError(
             f"{config}: expected `cluster.secrets_file`, as the new secret needs a file that no"
@@ -309,6 +312,7 @@ def _write_files(config: Path, files: Mapping[Path, NewFile]) -> None:
     try:
         with drafts(config, files) as staged:
             staged.commit()
+        json_result.note_change()
     except OSError as error:
         raise NodeRefusedError(
             f"{error.filename}: {error.strerror}; no credential was replaced. Run this as root; for"

@@ -7,8 +7,8 @@ Ctrl-C, except a move that has begun to disconnect its clients.
 import time
 from typing import Final
 
-from meshlb.cli import plain_text
-from meshlb.cli.client import AdminClient, show_json
+from meshlb.cli import json_result, plain_text
+from meshlb.cli.client import AdminClient
 from meshlb.cli.exit_codes import NodeRefusedError
 from meshlb.monitoring.decoded_views import decode
 from meshlb.views import AddressSpreadView
@@ -27,7 +27,7 @@ def rebalance_only_addresses(client: AdminClient, *, is_dry_run: bool, as_json: 
     if not spread.holders:
         raise NodeRefusedError("this node has no floating addresses; see `cluster.addresses`")
     if as_json:
-        show_json(spread.json)
+        json_result.add_fields(spread.json)
     elif spread.giver is None:
         plain_text.print_line("the floating addresses are even among the nodes that can hold them")
 

@@ -11,8 +11,8 @@ from typing import Any, Final
 
 import click
 
-from meshlb.cli import plain_text
-from meshlb.cli.client import AdminClient, quote_path_segment, show_json, state_path
+from meshlb.cli import json_result, plain_text
+from meshlb.cli.client import AdminClient, quote_path_segment, state_path
 from meshlb.cli.exit_codes import CommandUsageError, NodeRefusedError, echo
 from meshlb.cli.identifiers import resolve_backends, resolve_pool
 from meshlb.cli.options import admin_options, duration_option, pool_option
@@ -345,7 +345,7 @@ def _set_state(
         backend_keys = resolve_backends(client, pool, backends)
         answers = _set_backend_states(client, state, backend_keys, is_quiet=as_json)
         if as_json:
-            show_json(answers[0] if len(backends) == 1 else {"backends": answers})
+            json_result.add_fields(answers[0] if len(backends) == 1 else {"backends": answers})
         elif state != "up":
             _warn_of_side_effects(client, backend_keys, is_draining=state == "draining")
         return
@@ -355,7 +355,7 @@ def _set_state(
     # A whole pool, or this node, takes a single request.
     answer = client.send("PUT", path, body={"state": state}, timeout_s=timeout_s)
     if as_json:
-        show_json(answer)
+        json_result.add_fields(answer)
         return
     _print_confirmation(answer)
     if are_all and state == "draining":

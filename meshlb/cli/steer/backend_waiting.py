@@ -17,8 +17,8 @@ from dataclasses import field, replace
 from functools import partial
 from typing import Any, Final
 
-from meshlb.cli import plain_text
-from meshlb.cli.client import AdminClient, backend_path, quote_path_segment, show_json, state_path
+from meshlb.cli import json_result, plain_text
+from meshlb.cli.client import AdminClient, backend_path, quote_path_segment, state_path
 from meshlb.cli.exit_codes import CommandUsageError, NodeRefusedError, print_error
 from meshlb.cli.queries import fetch_members, fetch_status
 from meshlb.model import StreamAction
@@ -515,7 +515,9 @@ class BackendWait:
         """Print the last state, and return the exit code."""
         if self._as_json:
             backends = [remainder.json for remainder in self._remainders]
-            show_json({"outcome": outcome, "moved": self._moved_pins, "backends": backends})
+            json_result.add_fields(
+                {"outcome": outcome, "moved": self._moved_pins, "backends": backends}
+            )
         for remainder in self._remainders:
             self._print(self._describe(remainder))
         if self._moved_pins:

@@ -7,8 +7,8 @@ from typing import Any
 import click
 from click.core import ParameterSource
 
-from meshlb.cli import plain_text
-from meshlb.cli.client import AdminClient, show_json
+from meshlb.cli import json_result, plain_text
+from meshlb.cli.client import AdminClient
 from meshlb.cli.exit_codes import CommandUsageError
 from meshlb.cli.options import admin_options
 from meshlb.config.values.kinds import parse_duration
@@ -42,7 +42,7 @@ def block(client: AdminClient, as_json: bool, duration: str, addresses: tuple[st
     else:
         raise CommandUsageError("--for needs an ADDRESS to block")
     if as_json:
-        show_json(answer)
+        json_result.add_fields(answer)
         return
     suffix = plain_text.unacknowledged_suffix(answer)
     lines = [_describe_block(each) + suffix for each in answer["blocks"]]
@@ -57,7 +57,7 @@ def unblock(client: AdminClient, as_json: bool, addresses: tuple[str, ...]) -> N
     """Lift the block of each ADDRESS, on all nodes."""
     answer = client.send("POST", "/v1/blocks/lift", body={"addresses": _checked(addresses)})
     if as_json:
-        show_json(answer)
+        json_result.add_fields(answer)
         return
     suffix = plain_text.unacknowledged_suffix(answer)
     for address in answer["lifted"]:

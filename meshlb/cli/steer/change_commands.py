@@ -9,8 +9,8 @@ from typing import Any, Final
 
 import click
 
-from meshlb.cli import plain_text
-from meshlb.cli.client import AdminClient, quote_path_segment, show_json
+from meshlb.cli import json_result, plain_text
+from meshlb.cli.client import AdminClient, quote_path_segment
 from meshlb.cli.exit_codes import (
     CommandUsageError,
     IncompleteChangeError,
@@ -46,7 +46,7 @@ def unpin(client: AdminClient, as_json: bool, pool: str | None, key: str) -> Non
         "DELETE", "/v1/pins", pool=resolve_pool_for_key(client, pool, key), key=key
     )
     if as_json:
-        show_json(answer)
+        json_result.add_fields(answer)
     else:
         plain_text.print_line(_outcome_text(answer, "unpinned"))
 
@@ -79,7 +79,7 @@ def forget(client: AdminClient, as_json: bool, is_sure: bool, member: str | None
         _confirm_forgetting(names, lost_voters)
     answers = [client.send("DELETE", f"/v1/members/{quote_path_segment(name)}") for name in names]
     if as_json:
-        show_json(answers[0] if member is not None else {"forgotten": names})
+        json_result.add_fields(answers[0] if member is not None else {"forgotten": names})
         return
     for answer in answers:
         plain_text.print_line(f"{answer['forgotten']} is forgotten")
@@ -130,7 +130,7 @@ def reload(client: AdminClient, as_json: bool) -> None:
     with letting_node_read(client):
         answer = client.send("POST", "/v1/reload", timeout_s=RELOAD_TIMEOUT_S)
     if as_json:
-        show_json(answer)
+        json_result.add_fields(answer)
         return
     for change in answer["changes"] or ["reloaded, including certificates; no setting has changed"]:
         plain_text.print_line(change)
@@ -180,7 +180,7 @@ def upgrade(
             f"meshlb {check_for} has all options in use at {', '.join(result['checked'])}"
         )
         if as_json:
-            show_json(result)
+            json_result.add_fields(result)
         else:
             plain_text.print_line(success_message)
         for warning in result["warnings"]:
@@ -192,14 +192,14 @@ def upgrade(
         # The JSON Schema for editors, in the local node's folder, has to match the new release.
         refresh_schema()
         if as_json:
-            show_json(rolling.result)
+            json_result.add_fields(rolling.result)
         rolling.finish()
     else:
         with letting_node_read(client):
             answer, client, description = upgrade_node(client)
         refresh_schema()
         if as_json:
-            show_json(answer)
+            json_result.add_fields(answer)
         else:
             plain_text.print_line(f"upgraded: {description}")
         if wait:
@@ -236,7 +236,7 @@ def leave(client: AdminClient, as_json: bool, is_sure: bool, is_final: bool) -> 
             raise NodeRefusedError("cancelled; the node keeps running")
     answer = client.send("POST", "/v1/leave")
     if as_json:
-        show_json(answer)
+        json_result.add_fields(answer)
         return
     plain_text.print_line(_outcome_text(answer, "leaving"))
     echo(REJOIN_HINT, err=True)
@@ -254,7 +254,7 @@ def _leave_for_good(client: AdminClient, as_json: bool) -> None:
         plain_text.print_line("the node has left, and its systemd unit is disabled")
     message = f"{', '.join(answer['forgotten_by'])} will forget it"
     if as_json:
-        show_json(answer)
+        json_result.add_fields(answer)
     else:
         plain_text.print_line(message)
     if has_unit and not is_disabled:

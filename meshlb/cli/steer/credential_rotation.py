@@ -9,8 +9,8 @@ from typing import Final
 
 import click
 
-from meshlb.cli import plain_text
-from meshlb.cli.client import AdminClient, show_json
+from meshlb.cli import json_result, plain_text
+from meshlb.cli.client import AdminClient
 from meshlb.cli.exit_codes import NodeRefusedError, advise_rerun_if_interrupted
 from meshlb.cli.options import admin_options
 from meshlb.monitoring.decoded_views import decode
@@ -90,7 +90,7 @@ def _rotate(client: AdminClient, label: str, noun: str, *, finish: bool, as_json
     elif not step.failed and label == "ca":
         lines.append(f"Give {step.file} to your clients again, so that they drop the old CA.")
     if as_json:
-        show_json(answer)
+        json_result.add_fields(answer)
     else:
         for line in lines:
             plain_text.print_line(line)

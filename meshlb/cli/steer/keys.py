@@ -15,8 +15,8 @@ from typing import Any
 import click
 from click.core import ParameterSource
 
-from meshlb.cli import plain_text
-from meshlb.cli.client import AdminClient, show_json
+from meshlb.cli import json_result, plain_text
+from meshlb.cli.client import AdminClient
 from meshlb.cli.commands import CommandGroup
 from meshlb.cli.exit_codes import NodeRefusedError, advise_rerun_if_interrupted
 from meshlb.cli.inspect import show
@@ -59,7 +59,7 @@ def list_keys(client: AdminClient, as_json: bool) -> None:
     """List the ids of the secrets, and how each member uses them."""
     answer = client.get("/v1/keys")
     if as_json:
-        show_json(answer)
+        json_result.add_fields(answer)
     else:
         show.keys(decode_each(KeyView, answer["keys"]))
 
@@ -216,7 +216,7 @@ def _report_step(
     """
     step = decode(KeyStep, answer)
     if as_json:
-        show_json(answer)
+        json_result.add_fields(answer)
     else:
         for name in step.acknowledged:
             plain_text.print_line(f"{name} {verb} {step.id}")

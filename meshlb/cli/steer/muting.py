@@ -10,8 +10,8 @@ from typing import Any
 
 import click
 
-from meshlb.cli import plain_text
-from meshlb.cli.client import AdminClient, show_json
+from meshlb.cli import json_result, plain_text
+from meshlb.cli.client import AdminClient
 from meshlb.cli.exit_codes import CommandUsageError
 from meshlb.cli.options import admin_options
 from meshlb.config.values.kinds import parse_duration
@@ -46,7 +46,7 @@ def mute(client: AdminClient, as_json: bool, duration: str, finding: str | None)
         matching = f"; matching findings now: {answer['findings']:,}"
         lines = [_describe_mute(answer) + matching + plain_text.unacknowledged_suffix(answer)]
     if as_json:
-        show_json(answer)
+        json_result.add_fields(answer)
         return
     for line in lines:
         plain_text.print_line(line)
@@ -59,7 +59,7 @@ def unmute(client: AdminClient, as_json: bool, finding: str) -> None:
     """End the mute of a FINDING or a kind, on all nodes."""
     answer = client.send("DELETE", _mute_path(finding))
     if as_json:
-        show_json(answer)
+        json_result.add_fields(answer)
         return
     still_muted = (
         f"; still muted: {', '.join(answer['still_muted'])}" if answer["still_muted"] else ""

@@ -8,7 +8,7 @@ import time
 from typing import Any
 
 from meshlb.cli.client import AdminClient
-from meshlb.cli.exit_codes import NodeRefusedError
+from meshlb.cli.exit_codes import FAULTY_CONFIGURATION, NodeRefusedError
 from meshlb.cli.queries import fetch_members, fetch_status
 from meshlb.monitoring.decoded_views import decode
 from meshlb.version import UPGRADE_PATH
@@ -36,7 +36,15 @@ def upgrade_node(client: AdminClient) -> tuple[Any, AdminClient, str]:
     refuse_old_members(client)
     # Note the time of the last failed upgrade, to recognise a new failure later.
     previous_failure_at = fetch_status(client).upgrade.failed_at
-    answer = client.send("POST", "/v1/upgrade", timeout_s=UPGRADE_S_MAX)
+    try:
+        answer = client.send("POST", "/v1/upgrade", timeout_s=UPGRADE_S_MAX)
+    except NodeRefusedError as error:
+        if not error.faults:
+            raise
+        # Only the errors of the configuration come as `faults`.
+        raise NodeRefusedError(
+            error.summary, code=FAULTY_CONFIGURATION, faults=error.faults
+        ) from None
     process = decode(NextProcess, answer)
     pid = process.pid
     new_admin_address = process.admin

@@ -10,8 +10,8 @@ from collections.abc import Iterator
 from dataclasses import asdict
 from typing import Final
 
-from meshlb.cli import console, plain_text
-from meshlb.cli.client import AdminClient, quote_path_segment, show_json
+from meshlb.cli import console, json_result, plain_text
+from meshlb.cli.client import AdminClient, quote_path_segment
 from meshlb.cli.exit_codes import NodeRefusedError
 from meshlb.monitoring.decoded_views import decode
 from meshlb.views import PoolBalanceView, PoolStepView
@@ -63,7 +63,7 @@ def rebalance_pool(
         finally:
             print_line(f"moved {moved:,} of {planned:,} sessions")
     if as_json:
-        show_json({**asdict(plan), "rate": rate, "moved": moved})
+        json_result.add_fields({**asdict(plan), "rate": rate, "moved": moved})
     # A shortfall is an error only if a fresh plan still has sessions to move.
     if moved < planned and not is_dry_run and any(_ask_for_plan(client, path).changes.values()):
         raise NodeRefusedError(f"pool {pool} is not even yet; repeat the command")

@@ -15,9 +15,10 @@ from typing import Any, Final
 
 import click
 
-from meshlb.cli import plain_text
-from meshlb.cli.client import PREVIEW_PATH, AdminClient, show_json
+from meshlb.cli import json_result, plain_text
+from meshlb.cli.client import PREVIEW_PATH, AdminClient
 from meshlb.cli.exit_codes import (
+    FAULTY_CONFIGURATION,
     CommandUsageError,
     IncompleteChangeError,
     NodeRefusedError,
@@ -167,7 +168,7 @@ def history(client: AdminClient, as_json: bool) -> None:
     """
     response = client.get("/v1/configuration/history")
     if as_json:
-        show_json(response)
+        json_result.add_fields(response)
         return
     pushes = decode_each(EarlierPushView, response["pushes"])
     if not pushes:
@@ -202,7 +203,9 @@ def _apply(
     to_upgrade = set[str]()
     if upgrade:
         preview = decode(PushPreviewView, send("POST", PREVIEW_PATH))
-        refuse_if_any("not pushed, and nothing was changed", preview.faults)
+        refuse_if_any(
+            "not pushed, and nothing was changed", preview.faults, code=FAULTY_CONFIGURATION
+        )
         to_upgrade = {name for name, node in preview.nodes.items() if node.needs == "upgrade"}
         if to_upgrade:
             rolling.require_upgradable(to_upgrade)
@@ -224,7 +227,7 @@ def _apply(
     if to_upgrade:
         rolling.run(to_upgrade)
     if as_json:
-        show_json(raw_answer | rolling.result if upgrade else raw_answer)
+        json_result.add_fields(raw_answer | rolling.result if upgrade else raw_answer)
     if to_upgrade:
         rolling.finish()
 
@@ -249,7 +252,7 @@ def _show_preview(preview: PushPreviewView, *, as_json: bool) -> None:
     """Print what a push would change; raise `NodeRefusedError` if it would be refused."""
     nodes = preview.nodes
     if as_json:
-        show_json(preview.json)
+        json_result.add_fields(preview.json)
     else:
         for change, names in group_nodes_by_line(
             {name: nodes[name].changes for name in nodes}
@@ -262,7 +265,9 @@ def _show_preview(preview: PushPreviewView, *, as_json: bool) -> None:
         if preview.away:
             echo(f"{', '.join(preview.away)}: away, so not checked")
     _warn_of_witnesses(preview)
-    refuse_if_any("the push would be refused; nothing was changed", preview.faults)
+    refuse_if_any(
+        "the push would be refused; nothing was changed", preview.faults, code=FAULTY_CONFIGURATION
+    )
     echo("dry run: every live node accepts the file; nothing was changed", err=as_json)
 
 
@@ -297,7 +302,9 @@ def _read_configuration(file: str) -> bytes:
     except OSError as error:
         raise CommandUsageError(f"{file}: {error.strerror or error}; nothing was pushed") from None
     if len(content) > FILE_BYTES_MAX:
-        raise NodeRefusedError(f"{file}: larger than {FILE_BYTES_MAX >> 20} MiB")
+        raise NodeRefusedError(
+            f"{file}: larger than {FILE_BYTES_MAX >> 20} MiB", code=FAULTY_CONFIGURATION
+        )
     return content
 
 
@@ -326,7 +333,9 @@ def _included_files(content: bytes, file: Path | None) -> dict[str, bytes]:
             content, file.absolute().parent, lambda path: read_content(path, open_to_read)
         )
     except ValueError as error:
-        raise CommandUsageError(f"include: {error}; nothing was pushed") from None
+        raise NodeRefusedError(
+            f"include: {error}; nothing was pushed", code=FAULTY_CONFIGURATION
+        ) from None
 
 
 def _attached_files(contents: list[bytes], file: Path) -> dict[str, bytes]:
@@ -340,7 +349,7 @@ def _attached_files(contents: list[bytes], file: Path) -> dict[str, bytes]:
         for document in documents:
             found |= read_attachments(document, file.absolute().parent)
     except ValueError as error:
-        raise CommandUsageError(f"{error}; nothing was pushed") from None
+        raise NodeRefusedError(f"{error}; nothing was pushed", code=FAULTY_CONFIGURATION) from None
     if missing := [name for name in attachments_named_in(*documents) if name not in found]:
         echo(
             f"not sent, because not found next to {file}: {', '.join(missing)}; each node uses its"

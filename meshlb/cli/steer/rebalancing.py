@@ -11,8 +11,8 @@ from typing import Final
 
 import click
 
-from meshlb.cli import console, plain_text
-from meshlb.cli.client import AdminClient, show_json
+from meshlb.cli import console, json_result, plain_text
+from meshlb.cli.client import AdminClient
 from meshlb.cli.exit_codes import CommandUsageError, NodeRefusedError
 from meshlb.cli.options import admin_options
 from meshlb.cli.steer.address_rebalancing import rebalance_addresses, rebalance_only_addresses
@@ -160,7 +160,7 @@ def _poll_until_ended(client: AdminClient, view: RebalanceView, *, is_quiet: boo
 
 def _show(view: RebalanceView, *, as_json: bool, has_summary: bool = True) -> None:
     if as_json:
-        show_json(view.json)
+        json_result.add_fields(view.json)
         return
     if view.nodes:
         table = console.TextTable("node", "#before", f"#{_connection_noun(view)}", "#surplus")

@@ -10,7 +10,7 @@ from collections.abc import Collection, Iterable, Mapping
 from typing import Final
 
 from meshlb.cli.client import AdminClient, quote_path_segment
-from meshlb.cli.exit_codes import NodeRefusedError, echo
+from meshlb.cli.exit_codes import FAULTY_CONFIGURATION, NEXT_LINE, NodeRefusedError, echo
 from meshlb.cli.steer.own_upgrade import UPGRADE_S_MAX, refuse_old_members, upgrade_node
 from meshlb.monitoring.decoded_views import decode_each
 from meshlb.version import OLDEST_RELEASE, is_too_old
@@ -70,7 +70,12 @@ class RollingUpgrade:
                 " check with that"
             )
         members = self._fetch_members(release=release)
-        refuse_if_any(f"not ready for meshlb {release}", _describe_faults(members))
+        has_wrong_file = any(member.faults for member in members.values())
+        refuse_if_any(
+            f"not ready for meshlb {release}",
+            _describe_faults(members),
+            code=FAULTY_CONFIGURATION if has_wrong_file else "",
+        )
         warnings = group_nodes_by_line({name: member.warnings for name, member in members.items()})
         return {"checked": [*members], "warnings": [*warnings]}
 
@@ -102,8 +107,12 @@ class RollingUpgrade:
         members = {
             name: member for name, member in members.items() if names is None or name in names
         }
+        # If a member's installed program runs, and so has a version, the fault is in its file.
+        has_wrong_file = any(member.faults and member.installed for member in members.values())
         refuse_if_any(
-            "the check failed, so these nodes keep running as they are", _describe_faults(members)
+            "the check failed, so these nodes keep running as they are",
+            _describe_faults(members),
+            code=FAULTY_CONFIGURATION if has_wrong_file else "",
         )
         to_upgrade = [
             name
@@ -141,7 +150,7 @@ class RollingUpgrade:
         try:
             _, self._client, description = upgrade_node(self._client)
         except NodeRefusedError as error:
-            raise self._stop_error(f"{name}: {error.message}") from None
+            raise self._stop_error(f"{name}: {error.message}", code=error.code) from None
         self._record_upgraded(name, description)
 
     def _upgrade_other(self, before: MemberUpgradeView) -> None:
@@ -216,11 +225,11 @@ class RollingUpgrade:
         self.upgraded.append(name)
         self._print(f"{name}: upgraded: {process}")
 
-    def _stop_error(self, *reasons: str) -> NodeRefusedError:
+    def _stop_error(self, *reasons: str, code: str = "") -> NodeRefusedError:
         """Return an error with `reasons`, what was upgraded so far, and how to continue."""
         done = ", ".join(self.upgraded) or "no node"
         advice = f"stopped after upgrading {done}; to continue, run this command again"
-        return NodeRefusedError("\nmeshlb: ".join([*reasons, advice]))
+        return NodeRefusedError(NEXT_LINE.join([*reasons, advice]), code=code)
 
     def _print(self, line: str) -> None:
         echo(line, err=self._as_json)
@@ -247,7 +256,7 @@ def group_nodes_by_line(lines_by_node: Mapping[str, Iterable[str]]) -> dict[str,
     return nodes_by_line
 
 
-def refuse_if_any(summary: str, faults: Iterable[str]) -> None:
+def refuse_if_any(summary: str, faults: Iterable[str], *, code: str = "") -> None:
     """Raise `NodeRefusedError` with a line for each fault, if there is one."""
     if lines := [*faults]:
-        raise NodeRefusedError("\nmeshlb: ".join([summary, *lines]))
+        raise NodeRefusedError(summary, code=code, faults=lines)

@@ -4,8 +4,8 @@ from collections.abc import Collection, Sequence
 
 import click
 
-from meshlb.cli import console, plain_text
-from meshlb.cli.client import AdminClient, quote_path_segment, show_json
+from meshlb.cli import console, json_result, plain_text
+from meshlb.cli.client import AdminClient, quote_path_segment
 from meshlb.cli.exit_codes import CommandUsageError
 from meshlb.cli.inspect import split_wording
 from meshlb.cli.options import admin_options
@@ -54,12 +54,12 @@ def split(
         answer = client.send("PUT", _path(_split_to_change(splits, weights)), body=body)
     else:
         if as_json:
-            show_json({"splits": [split.json for split in splits]})
+            json_result.add_fields({"splits": [split.json for split in splits]})
         else:
             _show(splits)
         return
     if as_json:
-        show_json(answer)
+        json_result.add_fields(answer)
         return
     if changed := decode_each(SplitView, answer["splits"]):
         _show(changed)

@@ -4,8 +4,8 @@ from typing import Final
 
 import click
 
-from meshlb.cli import plain_text
-from meshlb.cli.client import AdminClient, show_json
+from meshlb.cli import json_result, plain_text
+from meshlb.cli.client import AdminClient
 from meshlb.cli.options import admin_options
 
 TIMEOUT_S: Final = 150.0
@@ -23,7 +23,7 @@ def send_test(client: AdminClient, as_json: bool) -> None:
     """Have the node post a test message to its webhook."""
     answer = client.send("POST", "/v1/webhook/test", timeout_s=TIMEOUT_S)
     if as_json:
-        show_json(answer)
+        json_result.add_fields(answer)
     else:
         plain_text.print_line(
             f"the receiver has accepted a test message from node {answer['node']}"

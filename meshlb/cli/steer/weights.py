@@ -2,8 +2,8 @@
 
 import click
 
-from meshlb.cli import plain_text
-from meshlb.cli.client import AdminClient, backend_path, show_json
+from meshlb.cli import json_result, plain_text
+from meshlb.cli.client import AdminClient, backend_path
 from meshlb.cli.exit_codes import CommandUsageError
 from meshlb.cli.identifiers import resolve_backend
 from meshlb.cli.options import admin_options, pool_option
@@ -39,7 +39,7 @@ def weight(
     path = f"{backend_path(pool, backend)}/weight"
     answer = client.send("DELETE" if is_reset else "PUT", path, body=body)
     if as_json:
-        show_json(answer)
+        json_result.add_fields(answer)
         return
     source = "as configured" if is_reset else f"configured: {answer['configured_weight']}"
     unacknowledged = plain_text.unacknowledged_suffix(answer)

@@ -603,6 +603,16 @@ class Overrides:
         """Return the latest override of each target, in the order in which targets were added."""
         return tuple([entry.override for entry in self._entries.values()])
 
+    def values_in_force(self) -> dict[OverrideTarget, object]:
+        """Return the state or packed value of each overridden target, without stamps."""
+        return {
+            target_of(override): (
+                override.state if isinstance(override, BackendOverride) else override.value
+            )
+            for override in self.all()
+            if not is_reset(override)
+        }
+
     def known_in_use(self) -> list[Override]:
         """Return the overrides that were in use, or whose targets this node has or may discover.
 

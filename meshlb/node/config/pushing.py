@@ -71,6 +71,9 @@ TRIAL_S_MAX: Final = 75.0
 """How long members may take to try out the file: they run health checks on new backends first, and
 one check may take a minute."""
 
+NOT_CHECKED: Final = "not_checked"
+"""The code of a refusal because a member is silent or slow, which says nothing about the file."""
+
 REPORT_TIMEOUT_S: Final = 5.0
 """How long to wait for members that have not reported their configuration. Every member does so as
 soon as there is a stream to it; one that has not by then does not support pushes."""
@@ -217,8 +220,17 @@ class ConfigPusher:
             )
             view = await self._await_applied(agreed, tuple(sorted(removed_includes)), changed_names)
             return replace(
-                view, for_witnesses=self._changes_for_witnesses(documents[0], changed_names)
+                view,
+                for_witnesses=self._changes_for_witnesses(documents[0], changed_names),
+                has_changed=bool(changed_names or removed_includes) or self._may_affect_members(),
             )
+
+    def _may_affect_members(self) -> bool:
+        """Return False if all live members have reported that the current push changes nothing."""
+        return any(
+            name not in self._effects or self._effects[name].changes
+            for name in self._live_members()
+        )
 
     def _changes_at_members(self) -> tuple[str, ...]:
         """Return each line about what the current push changes at any member, once."""
@@ -560,10 +572,9 @@ class ConfigPusher:
         if not await self._waiter.until(
             all_known, timeout_s=REPORT_TIMEOUT_S, poll_s=RESEND_EVERY_S
         ):
-            raise _refusal_error(
-                f"{name}: does not answer; see `meshlb members`"
-                for name in self._unreported_members()
-            )
+            silent = self._unreported_members()
+            faults = (f"{name}: does not answer; see `meshlb members`" for name in silent)
+            raise _refusal_error(faults, code=NOT_CHECKED)
 
     def _unreported_members(self) -> tuple[NodeName, ...]:
         """Return the live members that have not reported their configuration."""
@@ -709,7 +720,9 @@ class ConfigPusher:
                 return True
             if now >= started_at + TRIAL_S_MAX:
                 message = f"did not finish checking the file within {TRIAL_S_MAX:g} s"
-                raise _refusal_error(f"{name}: {message}" for name in self.waiting_for)
+                raise _refusal_error(
+                    (f"{name}: {message}" for name in self.waiting_for), code=NOT_CHECKED
+                )
             self._send_proposal()
             return False
 
@@ -748,7 +761,9 @@ class ConfigPusher:
                 ) from None
             if agreed is None:
                 # The proposal was withdrawn before it could be committed.
-                raise _refusal_error(["a member timed out waiting for this push; push again"])
+                raise _refusal_error(
+                    ["a member timed out waiting for this push; push again"], code=NOT_CHECKED
+                )
             return agreed
 
     async def _await_applied(
@@ -936,9 +951,9 @@ def _not_voted(replies: Mapping[NodeName, ProposalReply | None]) -> tuple[NodeNa
     )
 
 
-def _refusal_error(faults: Iterable[str]) -> AdminError:
+def _refusal_error(faults: Iterable[str], *, code: str = "faulty_configuration") -> AdminError:
     message = "not pushed, and nothing was changed"
-    return AdminError(422, "faulty_configuration", message, faults=tuple(faults))
+    return AdminError(422, code, message, faults=tuple(faults))
 
 
 def _busy_error(node: NodeName, by: str = "") -> AdminError:

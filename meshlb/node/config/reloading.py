@@ -61,6 +61,9 @@ REBIND_EVERY_S = 0.5
 """The pause between attempts to bind a listener whose address the previous process may still
 use."""
 
+NOT_RELOADED = "not_reloaded"
+"""The code of a `ConfigError` whose cause is the node's state, and not its file."""
+
 COMPONENT = "configuration changes"
 """The name of this component in bug reports."""
 
@@ -72,7 +75,9 @@ class PartlyAppliedError(ConfigError):
 
     def __init__(self) -> None:
         remedy = "reload again, or restart the node"
-        super().__init__([f"an internal error has left the change partly applied; {remedy}"])
+        super().__init__(
+            [f"an internal error has left the change partly applied; {remedy}"], code=NOT_RELOADED
+        )
 
 
 @contextmanager
@@ -83,11 +88,11 @@ def as_config_errors() -> Iterator[None]:
     except ConfigError:
         raise
     except (OSError, StoreError, ValuesError) as error:
-        raise ConfigError([str(error)]) from error
+        raise ConfigError([str(error)], code=NOT_RELOADED) from error
     except Exception as error:
         report_bug(COMPONENT)
         fault = f"internal error ({type(error).__name__}); the node's log has the traceback"
-        raise ConfigError([fault]) from error
+        raise ConfigError([fault], code=NOT_RELOADED) from error
 
 
 @dataclass(frozen=True, slots=True)
@@ -222,7 +227,9 @@ class Reloader(SicknessPolicy):
                 changed.
         """
         if self._waiting_count >= WAITING_MAX:
-            raise ConfigError([f"{WAITING_MAX} reloads are already waiting; try again"])
+            raise ConfigError(
+                [f"{WAITING_MAX} reloads are already waiting; try again"], code=NOT_RELOADED
+            )
         self._waiting_count += 1
         try:
             await self._node_started.wait()
@@ -432,9 +439,10 @@ class Reloader(SicknessPolicy):
         if cluster_options is not None and self._mesh.keys is not None:
             refusal = self._mesh.keys.why_unusable(cluster_options.secrets)
             if refusal is not None:
-                faults += [f"cluster.secrets: {refusal}"]
+                raise ConfigError([*faults, f"cluster.secrets: {refusal}"])
         if faults:
-            raise ConfigError(faults)
+            needs_restart = any(difference.restart_steps for difference in refused)
+            raise ConfigError(faults, code="needs_restart" if needs_restart else "needs_upgrade")
         self._refuse_if_leaving()
 
         change = await self._serving.plane.prepare(self._add_sites(settings))
@@ -536,9 +544,14 @@ class Reloader(SicknessPolicy):
 
     def _refuse_if_leaving(self) -> None:
         if self._serving.plane.draining:
-            raise ConfigError(["the node is leaving and cannot change its configuration"])
+            raise ConfigError(
+                ["the node is leaving and cannot change its configuration"], code=NOT_RELOADED
+            )
         if self._serving.handover.is_paused:
-            raise ConfigError(["another process is about to take over; reload after the upgrade"])
+            raise ConfigError(
+                ["another process is about to take over; reload after the upgrade"],
+                code=NOT_RELOADED,
+            )
 
     def _read(self, load: Callable[[], Settings]) -> _Reading:
         """Load the settings, and compare them with those in force.

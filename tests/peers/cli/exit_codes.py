@@ -182,9 +182,11 @@ FAILURES = [
     Row("forget lb-9 @", 1, "lb-9"),
     Row("leave --forget @", 1, "no other node"),
     Row("rebalance @", 1, "at least two nodes"),
-    Row("reload @", 1, "conect_timeout", TYPO, True),
-    Row("upgrade @", 1, "conect_timeout", TYPO, True),
-    Row("push {etc}/node.toml @", 1, "conect_timeout", TYPO, True),
+    Row("reload @", 2, "conect_timeout", TYPO, True),
+    Row("upgrade @", 2, "conect_timeout", TYPO, True),
+    Row("push {etc}/node.toml @", 2, "conect_timeout", TYPO, True),
+    Row("push {etc}/node.toml --dry-run @", 2, "conect_timeout", TYPO, True),
+    Row("upgrade --all @", 2, "conect_timeout", TYPO, True),
     *(
         Row(WHOLE, 0, "without the later edits", edit)
         for edit in (
@@ -214,7 +216,7 @@ FAILURES = [
     Row("keys remove {secret} --force @", 1, "not acknowledged", SILENT),
     Row("keys rotate secret {second} @", 1, "not acknowledged", SILENT),
     Row("keys use {second} @", 1, "not acknowledged", SILENT),
-    Row("keys rotate --stolen --folder {etc} @", 1, "conect_timeout", TYPO),
+    Row("keys rotate --stolen --folder {etc} @", 2, "conect_timeout", TYPO),
     *(
         Row(f"keys rotate {name} @", 1, "not in force", partial(reporting, failed={"lb-2": "full"}))
         for name in ("token", "redis-password", "ca")

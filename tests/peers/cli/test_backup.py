@@ -134,7 +134,7 @@ def test_a_new_cluster_gets_the_values_pins_and_orders_of_a_backup(
     new = new_cluster(tmp_path / "new", backends, 2, workers=1, mode="strict")
     asked, other = new.nodes
     Path(file[0]).write_bytes(whole[:-1])
-    assert "cut short" in run(asked, "restore", *file, status=1)
+    assert "cut short" in run(asked, "restore", *file, status=2)
     assert (everything(new.plan.redis_port), asked.pins()) == ({}, {})
     assert asked.backend_states()["s3"] != "maintenance"
     Path(file[0]).write_bytes(whole)

@@ -3,6 +3,7 @@
 Each command is in `READS_ONLY` or in `FAILURES`; `tests/unit/cli/test_commands.py` checks that.
 """
 
+import json
 import os
 import re
 import subprocess
@@ -12,9 +13,11 @@ from pathlib import Path
 import pytest
 
 from tests.peers.cli.exit_codes import (
+    BEHIND,
     EXCEPTIONS,
     FAILURES,
     RESTORE,
+    UNAPPLIED,
     WHOLE,
     InstalledNode,
     Row,
@@ -80,6 +83,26 @@ def test_no_command_exits_with_0_if_a_part_fails(site: InstalledNode) -> None:
     assert not wrong, "\n".join(wrong)
 
 
+def test_json_says_what_has_changed_and_why_not(site: InstalledNode) -> None:
+    def outcome(line: str) -> tuple[int, bool, str | None]:
+        done = site.run(f"{line} --json @")
+        result = json.loads(done.stdout)
+        return done.returncode, result["has_changed"], result.get("error", {}).get("code")
+
+    changed, unchanged = (0, True, None), (0, False, None)
+    push = "push {etc}/node.toml"
+    for line in (push, "drain s1", "weight s2 3", "split app=1 next=2", "drain --node"):
+        assert [outcome(line), outcome(line)] == [changed, unchanged], line
+    with UNAPPLIED(site):
+        assert outcome(f"{push} --dry-run") == unchanged
+        assert [outcome("reload"), outcome("reload")] == [changed, unchanged]
+    for new, code in (('"lb-1", workers = 2', "needs_upgrade"), ('"lb-2"', "needs_restart")):
+        with edited("node.toml", '"lb-1"', new, site):
+            assert outcome("reload") == (2, False, code)
+    with BEHIND(site):
+        assert outcome("ready s1") == (4, True, "incomplete")
+
+
 def test_a_dry_run_leaves_no_log_and_no_other_mode(site: InstalledNode) -> None:
     (site.etc / "environment").touch()
     (site.etc / "password").chmod(0o600)
@@ -92,7 +115,7 @@ def test_a_dry_run_leaves_no_log_and_no_other_mode(site: InstalledNode) -> None:
     assert (site.top / "web.log").exists()
 
 
-def test_the_playbook_of_the_manual_changes_nothing_the_second_time(site: InstalledNode) -> None:
+def test_the_playbook_of_the_manual_upgrades_if_needed_and_only_once(site: InstalledNode) -> None:
     require("ansible-playbook")
     (play,) = re.findall(r"(?s)```yaml\n(.*?)```", (REPOSITORY / "docs/reloading.md").read_text())
     play = play.replace("/etc/meshlb", str(site.etc)).replace(
@@ -117,7 +140,13 @@ def test_the_playbook_of_the_manual_changes_nothing_the_second_time(site: Instal
     }
     good = site.node.config.read_text() + 'connect_timeout = "4s"\n'
     bad = good.replace("connect_", "conect_")
-    for text, code, changed in ((good, 0, 2), (good, 0, 0), (bad, 2, 0)):
+    for_upgrade = good.replace('name = "lb-1"', 'name = "lb-1", workers = 2')
+    for text, code, changed in (
+        (good, 0, 2),
+        (for_upgrade, 0, 2),
+        (for_upgrade, 0, 0),
+        (bad, 2, 0),
+    ):
         (site.top / "node.toml").write_text(text)
         argv = [tool("ansible-playbook"), "--inventory=hosts", "play.yml"]
         done = subprocess.run(
@@ -125,4 +154,4 @@ def test_the_playbook_of_the_manual_changes_nothing_the_second_time(site: Instal
         )
         said = done.stdout + done.stderr
         assert (done.returncode, f"changed={changed} " in said) == (code, True), said
-        assert site.node.config.read_text() == good
+        assert site.node.config.read_text() == (for_upgrade if code else text)

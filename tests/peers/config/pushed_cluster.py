@@ -89,10 +89,10 @@ backend = [
             node.config.read_bytes() == running[0].config.read_bytes() for node in running
         )
 
-    def refused(self, text: str, *options: str, at: int = 0) -> str:
+    def refused(self, text: str, *options: str, at: int = 0, code: int = 2) -> str:
         """Return the errors of a push that changes nothing, without the progress of a slow one."""
         before = [node.config.read_bytes() for node in self.nodes]
         pushed = self.push(text, *options, at=at)
-        assert pushed.returncode == 1, pushed
+        assert pushed.returncode == code, pushed
         assert [node.config.read_bytes() for node in self.nodes] == before
         return re.sub(r"(?m)^waiting for [-\w, ]+\n", "", pushed.stderr)

@@ -237,7 +237,7 @@ def test_who_is_away_catches_up_and_who_is_cut_off_is_told(cluster: PushedCluste
     for node in (second, third):
         node.kill()
     wait_until(lambda: not first.status()["quorate"], "lb-1 is alone")
-    assert "not in the majority" in cluster.refused(cluster.text("s1", "s2"))
+    assert "not in the majority" in cluster.refused(cluster.text("s1", "s2"), code=1)
 
 
 def test_a_cut_ends_with_one_file(tmp_path: Path, start_backends: StartBackends) -> None:
@@ -248,7 +248,7 @@ def test_a_cut_ends_with_one_file(tmp_path: Path, start_backends: StartBackends)
         network.cut(hosts[:2], hosts[2:])
         wait_until(lambda: first.members()["lb-3"] == "dead", "lb-3 is missed")
         wait_until(lambda: not third.status()["quorate"], "lb-3 is alone")
-        assert "not in the majority" in cluster.refused(cluster.text("s2"), at=2)
+        assert "not in the majority" in cluster.refused(cluster.text("s2"), at=2, code=1)
         assert cluster.push(cluster.text("s1", "s2")).returncode == 0
         assert [*third.backend_states()] == ["s1"]
         network.heal()
@@ -314,7 +314,7 @@ def test_the_file_of_one_node_is_none_for_all(start_mesh: StartMesh) -> None:
     first, second = mesh.nodes
     for options in ((), ("--for-upgrade",)):
         pushed = meshlb(first, "push", str(first.config), *options)
-        assert pushed.returncode == 1
+        assert pushed.returncode == 2
         told = [line for line in pushed.stderr.splitlines() if "`own_file`" in line]
         assert [line.split(": ")[1:3] for line in told] == [
             ["lb-2", place] for place in ("node.name", "cluster.bind", "admin.bind")

@@ -62,7 +62,7 @@ def test_reloads_under_traffic_lose_no_socket_and_fail_no_request(
             good = node.config.read_text()
             replace_in_file(node, ('pool = "app"', 'pool = "gone"'), ("max_head", "max_heads"))
             refused = await asyncio.to_thread(meshlb, node, "reload")
-            assert refused.returncode == 1
+            assert refused.returncode == 2
             assert "listener[0].pool" in refused.stderr
             assert "max_heads: unknown key" in refused.stderr
             assert len(node.status()["config"]["faults"]) == 2

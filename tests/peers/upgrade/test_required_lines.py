@@ -62,7 +62,7 @@ def test_a_marked_line_serves_both_releases_with_a_restart_after_each_step(tmp_p
     old = extract(RELEASES["0.10.0"], tmp_path / "old", "meshlb")
     install(REPOSITORY)
     refused = meshlb(first, "upgrade", "--all", patience_s=4 * START_PATIENCE_S)
-    assert refused.returncode == 1, refused
+    assert refused.returncode == 2, refused
     assert refused.stderr.count("`proxy_protocol_from = [") >= len(mesh.nodes)
     assert {node.status()["version"] for node in mesh.nodes} == {"0.10.0"}
     install(old)

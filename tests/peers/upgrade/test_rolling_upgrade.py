@@ -36,7 +36,7 @@ def test_one_node_upgrades_all_and_takes_them_back(tmp_path: Path) -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken:
         port = taken.getsockname()[1]
         replace_in_file(witness, (f':{witness.admin_port}"', f':{port}"'))
-        assert f"lb-3: cannot listen on 127.0.0.1:{port}" in upgrade("--all", status=1)
+        assert f"lb-3: cannot listen on 127.0.0.1:{port}" in upgrade("--all", status=2)
     assert upgrade("--all", status=0).endswith("done: upgraded lb-3\n")
     witness.admin_port = port
 
@@ -58,7 +58,7 @@ def test_one_node_upgrades_all_and_takes_them_back(tmp_path: Path) -> None:
     installed.rename(tmp_path / "new")
     (old / "meshlb").rename(installed)
     for words in (("--check-for", LATEST_RELEASE), ("--all",)):
-        said = upgrade(*words, status=1)
+        said = upgrade(*words, status=2)
         assert "line 3: node.ephemeral" in said
     assert LATEST_RELEASE not in {node.status()["version"] for node in mesh.nodes}
     second.config.write_text(text)

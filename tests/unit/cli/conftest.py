@@ -2,6 +2,7 @@ import os
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
+import click
 import pytest
 from click.testing import CliRunner, Result
 
@@ -56,6 +57,16 @@ def ask(invoke: Invoke, admin: str) -> Invoke:
         return invoke(command, "--admin", admin, *arguments)
 
     return run
+
+
+def command_lines(group: click.Group = main, start: str = "") -> Iterator[str]:
+    """Yield the words of every command of the parser, such as `keys rotate token`."""
+    for name in group.list_commands(context := click.Context(group)):
+        command = group.get_command(context, name)
+        if isinstance(command, click.Group):
+            yield from command_lines(command, f"{start}{name} ")
+        if getattr(command, "invoke_without_command", True):
+            yield start + name
 
 
 def one_line(result: Result) -> str:

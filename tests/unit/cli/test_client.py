@@ -97,7 +97,7 @@ def test_the_token_is_read_from_its_file_and_never_shown(
     token_file = tmp_path / "token"
     token_file.write_text("s3cret\n")
     result = invoke("pools", "--json", "--admin", stranger, "--token-file", str(token_file))
-    assert json.loads(result.stdout) == {"you sent": "Bearer s3cret"}
+    assert json.loads(result.stdout) == {"you sent": "Bearer s3cret", "has_changed": False}
     missing = invoke("pools", "--admin", stranger, "--token-file", str(tmp_path / "none"))
     assert missing.exit_code == 2
 

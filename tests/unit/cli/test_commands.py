@@ -1,7 +1,6 @@
 import re
 import subprocess
 import sys
-from collections.abc import Iterator
 from pathlib import Path
 
 import click
@@ -10,7 +9,7 @@ import pytest
 from meshlb.cli.commands import SUMMARIES, main
 from tests.peers.cli.exit_codes import EXCEPTIONS, FAILURES, READS_ONLY
 from tests.peers.harness.child import REPOSITORY
-from tests.unit.cli.conftest import Invoke, one_line
+from tests.unit.cli.conftest import Invoke, command_lines, one_line
 from tests.unit.config.samples import MINIMAL_WITHOUT_DNS
 
 HEAVY = {"asyncio", "httpx", "hypercorn", "lmdb", "pydantic", "starlette", "structlog", "trio"}
@@ -141,15 +140,7 @@ def test_a_mistyped_command_is_guessed(invoke: Invoke, typed: str, meant: str) -
 
 
 def test_each_command_only_reads_or_is_made_to_fail_in_test_exit_codes() -> None:
-    def names(group: click.Group, start: str = "") -> Iterator[str]:
-        for name in group.list_commands(context := click.Context(group)):
-            command = group.get_command(context, name)
-            if isinstance(command, click.Group):
-                yield from names(command, f"{start}{name} ")
-            if getattr(command, "invoke_without_command", True):
-                yield start + name
-
-    known = {*names(main)}
+    known = {*command_lines()}
     lines = [row.line for row in FAILURES if row.code]
     tried = {max((it for it in known if line.startswith(f"{it} ")), key=len) for line in lines}
     assert known - tried == READS_ONLY, (

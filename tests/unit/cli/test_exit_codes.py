@@ -34,7 +34,8 @@ def test_a_closed_standard_input_is_read_as_an_empty_one(tmp_path) -> None:
 
 
 def test_a_character_that_the_locale_lacks_is_printed_as_an_escape() -> None:
-    program = r"from meshlb.cli.exit_codes import *; run_and_exit(lambda: echo('\xe9 \u2192 b'))"
+    program = "from meshlb.cli.exit_codes import *\n"
+    program += r"run_and_exit(lambda: echo('\xe9 \u2192 b'), [])"
     ended = subprocess.run(
         [sys.executable, "-c", program],
         env={**os.environ, "PYTHONIOENCODING": "latin-1"},

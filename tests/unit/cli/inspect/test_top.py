@@ -36,7 +36,7 @@ def test_top_says_that_the_node_is_with_a_minority(ask: Invoke, node: FakeNode) 
 
 def test_top_json_has_status_members_pools_and_traffic(ask: Invoke) -> None:
     parts = json.loads(ask("top", "--json").stdout)
-    assert set(parts) == {"status", "members", "pools", "traffic"}
+    assert set(parts) == {"status", "members", "pools", "traffic", "has_changed"}
 
 
 def test_top_fits_80_by_24_with_traffic_and_the_backend_that_is_down(

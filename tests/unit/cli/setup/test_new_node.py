@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from meshlb.cli.exit_codes import CommandUsageError, NodeRefusedError
+from meshlb.cli.exit_codes import NodeRefusedError
 from meshlb.cli.setup.new_node import advice_for_unreachable_node, new_node, refuse_if_node_exists
 from tests.unit.config.samples import MINIMAL
 
@@ -19,8 +19,9 @@ def write_and_find(folder: Path, content: bytes, fault: BaseException | None = N
 
 def test_a_failed_setup_leaves_no_files(tmp_path: Path) -> None:
     folder = tmp_path / "new"
-    with pytest.raises(CommandUsageError, match="nothing was written"):
+    with pytest.raises(NodeRefusedError, match="nothing was written") as refusal:
         write_and_find(folder, b"x =")
+    assert refusal.value.exit_code == 2
     with pytest.raises(NodeRefusedError, match="a namesake"):
         write_and_find(folder, MINIMAL.encode(), NodeRefusedError("a namesake"))
     assert not folder.exists()

@@ -144,7 +144,7 @@ def test_a_refused_command_changes_no_mode(ask, node, home: Path, monkeypatch, w
     token.chmod(0o600)
     line = words.replace("FILE", str(home / "node.toml")).split()
     before, node.faults = state(), ("no such pool",)
-    assert (ask(*line).exit_code, state()) == (1, before)
+    assert (ask(*line).exit_code, state()) == (2, before)
     node.faults = ()
     assert "token: gave the node access" in ask(*line).stderr
     assert access(token) & os.R_OK

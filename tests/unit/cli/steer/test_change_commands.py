@@ -90,7 +90,10 @@ def test_a_risky_forget_requires_yes(ask: Invoke, lost_majority: FakeNode) -> No
 def test_forget_without_a_name_forgets_all_unreachable_voters(
     ask: Invoke, lost_majority: FakeNode
 ) -> None:
-    assert json.loads(ask("forget", "--yes", "--json").stdout) == {"forgotten": ["lb-3"]}
+    assert json.loads(ask("forget", "--yes", "--json").stdout) == {
+        "forgotten": ["lb-3"],
+        "has_changed": True,
+    }
     assert lost_majority.forgotten == ["lb-3"]
 
 
@@ -168,7 +171,7 @@ def test_a_command_prints_its_result_or_the_reason_it_failed(
         setattr(node, name, value)
     result = ask(*words.split())
     assert result.stdout + result.stderr == f"{printed}\n"
-    assert result.exit_code == printed.startswith("meshlb: ")
+    assert result.exit_code == (2 if "faults" in known else printed.startswith("meshlb: "))
     assert node.left == (words == "leave")
     assert ("alice" in node.pinned) == ("unpin" not in words)
 

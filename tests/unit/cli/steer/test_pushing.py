@@ -45,7 +45,7 @@ def test_files_that_it_names_go_with_it(ask: Invoke, node: FakeNode, tmp_path: P
 def test_each_fault_is_a_line(ask: Invoke, node: FakeNode, file: str) -> None:
     node.faults = ("lb-1: a fault", "lb-2: another one")
     result = ask("push", file)
-    assert result.exit_code == 1
+    assert result.exit_code == 2
     assert result.stderr.splitlines()[1:] == ["meshlb: lb-1: a fault", "meshlb: lb-2: another one"]
 
 
