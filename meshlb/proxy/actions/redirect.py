@@ -9,7 +9,8 @@ The `Location` may contain parts of the request, so the code guards against thre
 """
 
 import re
-from typing import Final
+from copy import copy
+from typing import Final, Self
 
 from meshlb.config.schema import RouteSettings
 from meshlb.core.protocols.http.placeholders import HOST, QUERY, UrlPlaceholder, redirect_parts
@@ -44,7 +45,7 @@ _split_at_query = re.compile(rb"(?=[?#])").split
 class Redirect(Action):
     """Redirects to `url`. If `url` has no path, the request's path and query are appended."""
 
-    __slots__ = ("_host_path", "_url_parts", "status", "url")
+    __slots__ = ("_host_path", "_reading", "_url_parts", "status", "url")
 
     never_skips = False  # A request that would loop skips this route.
 
@@ -53,6 +54,8 @@ class Redirect(Action):
         self.url = url
         self.status = status
         self._host_path = host_path
+        self._reading = b""
+        """The path from which the captures are taken; empty: that of the request."""
         self._url_parts = redirect_parts(url.decode()) if b"{" in url else ()
         """`url` split into literal text and placeholders; empty if it has no placeholders."""
 
@@ -66,6 +69,12 @@ class Redirect(Action):
         redirect_class = UnconditionalRedirect if settings.redirect_always else cls
         return redirect_class(settings.redirect.encode(), settings.redirect_status, host_path)
 
+    def capturing_from(self, reading: bytes) -> Self:
+        """Return a copy for a request whose path matches the route only as this `reading`."""
+        redirect = copy(self)
+        redirect._reading = reading
+        return redirect
+
     def answer(self, request: RequestHead) -> LocalResponse:
         return LocalResponse(self.status, self.location(request))
 
@@ -73,17 +82,16 @@ class Redirect(Action):
         """Return the URL to which `request` is redirected."""
         location = self.url  # So far it has a scheme and an authority, a path, or both.
         if parts := self._url_parts:
-            request_url = self._host_path.url_parts_of(request.target, request.host)
+            target = request.target
+            if self._reading:
+                target = self._reading + b"".join(target.partition(b"?")[1:])
+            request_url = self._host_path.url_parts_of(target, request.host)
             location = b"".join(
                 [part if isinstance(part, bytes) else part.value(request_url) for part in parts]
             )
             # Prevent path traversal by the captures of the route's path pattern.
             captures = request_url.captures
-            if (
-                captures
-                and any(b".." in capture for capture in captures)
-                and self._may_traverse_path
-            ):
+            if captures and any(b".." in capture for capture in captures) and self.has_captures:
                 path, *query_and_fragment = _split_at_query(location, 1)
                 location = b"".join((without_double_dots(path), *query_and_fragment))
 
@@ -97,7 +105,7 @@ class Redirect(Action):
         return _has_path(self.url) is None
 
     @property
-    def _may_traverse_path(self) -> bool:
+    def has_captures(self) -> bool:
         """Whether `url` includes a capture from the client's path, which could contain `..`."""
         # A capture is a placeholder with a digit after its brace, such as `{1}`.
         return any(
@@ -146,9 +154,9 @@ class Redirect(Action):
         A `LEAVE` step hands the request to Python instead. That is needed for ACME challenges,
         for a possible path traversal or open redirect, and for URLs that C cannot build.
         """
-        suspicious_texts = CHALLENGES_PATH, *(DOUBLE_DOTS if self._may_traverse_path else ())
+        suspicious_texts = CHALLENGES_PATH, *(DOUBLE_DOTS if self.has_captures else ())
         draft.admission_steps.append(Step(Do.LEAVE_IF_LINE_HAS, suspicious_texts, Count.OWN_ANSWER))
-        if self._may_be_open_redirect or (location := self._template()) is None:
+        if self._may_be_open_redirect or self._reading or (location := self._template()) is None:
             draft.admission_steps.append(Step(Do.LEAVE, Count.OWN_ANSWER))
         else:
             draft.respond_with(LocalResponse(self.status), location)

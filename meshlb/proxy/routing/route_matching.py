@@ -17,6 +17,7 @@ Paths are compared without their query. `%` escapes, dot segments and repeated s
 first, so that a path cannot reach another pool than the one whose backend would serve it. Servers
 differ in which other paths they treat as equal, such as `/Admin;v=1` and `/admin`. If a listener
 restricts access, or the path has a `..`, `closed_paths` therefore judges these readings too.
+`hidden_paths` keeps an escaped path from passing a redirect or another answer of the node.
 
 A look-up has two stages. `RouteTable.find` uses only host and path, so its result can be cached.
 That is enough if the route is unconditional, which means that it accepts every request for its host
@@ -47,6 +48,7 @@ from meshlb.core.protocols.tls.client_identity import server_name_of
 from meshlb.model import PoolName
 from meshlb.native import c_struct
 from meshlb.proxy.actions.fixed_answer import FixedAnswer
+from meshlb.proxy.actions.redirect import Redirect
 from meshlb.proxy.filters.client_certificate import ClientCertificate
 from meshlb.proxy.filters.filter import Responder
 from meshlb.proxy.filters.order import ordered_chain
@@ -74,6 +76,13 @@ from meshlb.proxy.routing.closed_paths import (
     routes_of_readings,
     rule_of_wider_host,
     strictest_route,
+)
+from meshlb.proxy.routing.hidden_paths import (
+    COMMON_DISGUISES,
+    decoded_paths,
+    disguises_of,
+    hides_path,
+    is_exception_to,
 )
 from meshlb.proxy.routing.regex_budget import RegexBudget, TooCostlyError, regex_work_per_byte
 from meshlb.proxy.routing.route import NOT_FOUND_ROUTE, Route
@@ -443,8 +452,11 @@ class RouteTable:
             is_head = request.method == b"HEAD" and any(
                 paths.restricts_only_get for paths in path_tables
             )
+            hiding_route = None
+            if _may_be_disguised(path, path_tables):
+                hiding_route = self._hiding_route(request, route, route_of, reason_to_skip)
             if not (is_head or self._may_be_misread(path, compared, path_tables)):
-                return route
+                return hiding_route or route
             # A request without a route is not given one for its letter case.
             respell: Respell = partial(
                 _respell, path_tables, budget, route is not self.not_found_route
@@ -453,6 +465,8 @@ class RouteTable:
                 respell = partial(_respell_within, budget or RegexBudget(), path_tables, respell)
             readings = routes_of_readings(route, path, route_of, respell, is_head=is_head)
             selected, others, adds_login = strictest_route(route, readings, is_decided=is_decided)
+            if hiding_route and not ends_search(selected, is_decided=is_decided):
+                return hiding_route
             is_odd = others and (selected is not route or is_ambiguous(path))
             editing = (selected, route) if adds_login else (selected,)
             if (
@@ -525,6 +539,36 @@ class RouteTable:
         if is_judged:
             return path == ASTERISK_TARGET or is_ambiguous(path) is not None
         return has_double_dots(normalised_pattern(path)) is not None
+
+    def _hiding_route(
+        self,
+        request: RequestHead,
+        own_route: Route,
+        route_of: Callable[[bytes], Route],
+        reason_to_skip: Callable[[Route, bytes], str] | None,
+    ) -> Route | None:
+        """Return the route that keeps `request` from its backend because of its decoded path.
+
+        Without `reason_to_skip`, the result may be any conditional route; see `_search`.
+        """
+        if not own_route.pools or hides_path(own_route):
+            return None
+        for reading in decoded_paths(request.target.partition(b"?")[0]):
+            route = route_of(reading)
+            if ends_search(route, is_decided=reason_to_skip is not None):
+                return route
+            if not hides_path(route) or is_exception_to(own_route, route):
+                continue
+            if isinstance(route.action, FixedAnswer):
+                return route
+            if not isinstance(route.action, Redirect):
+                return self.refusal_route(404)  # Files and status pages read the path as sent.
+            if route.action.has_captures:
+                route = replace(route, action=route.action.capturing_from(reading))
+            # The request may already be for the address to which its decoded path leads.
+            if reason_to_skip is None or not reason_to_skip(route, reading):
+                return route
+        return None
 
     def _under_rule(
         self, route: Route, rule: Route, client: bytes | None, is_decided: bool
@@ -636,6 +680,16 @@ class RouteTable:
         return path_tables
 
 
+def _may_be_disguised(path: bytes, path_tables: Sequence[PathTable]) -> bool:
+    """Return whether `path`, as it was sent, may be one that a route hides once it is decoded."""
+    for paths in path_tables:
+        if paths.disguises or (paths.hides_paths and b"%" in path):
+            normalised = normalised_pattern(path)
+            if any(text in normalised for text in (*COMMON_DISGUISES, *paths.disguises)):
+                return True
+    return False
+
+
 def _wider_routes(
     route: Route, path: bytes, path_tables: Sequence[PathTable], budget: RegexBudget | None
 ) -> list[Route]:
@@ -688,6 +742,8 @@ class PathTable:
         spellings: for each rule that closes or limits a path, the paths that it has to match.
         spelling_starts: the texts, in lower case, with which other spellings of these begin.
         restricts_only_get: some route has `Route.may_restrict_only_get`.
+        hides_paths: the node itself answers the requests of some route; see `hidden_paths`.
+        disguises: the texts that can disguise such a path, in addition to `COMMON_DISGUISES`.
         wider_rules: the routes of less specific hosts that may close a path in spite of this host's
             routes; None if there are none.
         work_per_path_byte, work_per_head_byte: the worst-case regex work of all these routes for
@@ -702,6 +758,8 @@ class PathTable:
     _patterns: list[tuple[PathPattern, Route, int]]
     _spelling_entries: list[SpellingEntry]
     _has_escapable_spelling: bool
+    hides_paths: bool
+    disguises: list[bytes]
     wider_rules: PathTable | None
     work_per_path_byte: int
     work_per_head_byte: int
@@ -717,6 +775,8 @@ class PathTable:
         "_spelling_entries",
         "_string_prefixes",
         "_wider_tables",
+        "disguises",
+        "hides_paths",
         "restricts_only_get",
         "routes",
         "spelling_starts",
@@ -746,6 +806,8 @@ class PathTable:
         self._spelling_entries = []
         """The `spellings`, for the C fast path."""
         self._has_escapable_spelling = self.restricts_only_get = False
+        self.hides_paths = False
+        self.disguises = []
         self._closing_routes: Sequence[Route] = ()
         """The routes that restrict access to some paths, but not to all."""
         self._destinations: Collection[str] = ()
@@ -776,7 +838,9 @@ class PathTable:
     def add_spellings(
         self, has_avoidable_limit: Callable[[Route], bool], *, restricts_access: bool
     ) -> None:
-        """Note which paths the routes close or limit; call this after the last route is added."""
+        """Note which paths the routes close, hide or limit; call this after the last is added."""
+        self.hides_paths = any(map(hides_path, self.routes))
+        self.disguises = disguises_of(self.routes)
         self.restricts_only_get = any(route.may_restrict_only_get for route in self.routes)
         limited = {id(route) for route in self.routes if has_avoidable_limit(route)}
         if not (restricts_access or limited):

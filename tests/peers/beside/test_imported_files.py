@@ -60,6 +60,40 @@ def test_a_node_refuses_what_the_old_proxy_refused(dialect: AccessDialect, tmp_p
     assert comparison.counts["still served"] > comparison.counts["served"] / 2
 
 
+def test_no_escape_takes_a_request_past_a_location_that_nginx_answered(tmp_path: Path) -> None:
+    require("nginx")
+    # The locations of each server, and the requests that they keep from the backend.
+    hidden = {
+        "location /int/ { return 302 /login; }": (
+            "/int%2Fx /int%2fx /%69nt%2Fx /%2Fint/x //int%2F%2Fx /.%2Fint/x /%2e%2Fint%2Fx"
+        ),
+        "location = /a/b { return 204; }": "/a%2Fb /a%2F.%2Fb /a/%2Fb",
+        "location /old/ { rewrite ^/old/(.*) /new/$1 permanent; }": "/old%2Fa%2Fb?c=%2F",
+        r"location ~ ^/x/.*\.bak$ { return 302 /login; }": "/x%2Fa.bak /x/a.bak%0A",
+        "location /a:b/ { return 302 /login; } location /@x/ { return 204; }": (
+            "/a%3Ab/ /a%3ab%2Fx /%40x/y /a%3Ab%2Fx/../y"
+        ),
+        "location /int/ { return 302 /login; } location /open/ { return 302 /login; }": (
+            "/x/..%2Fint/x /int%2Fx/../y /x%2F%2e%2e%2Fint%2Fx"
+        ),
+        "location /uploads/ { root %folder%/www; }": "/uploads%2Fx.php",
+    }
+    harmless = ("/api/v4/projects/group%2Fproject", "/@scope%2fpackage", "/b%2Fx?next=/int%2Fx")
+    server = "server { listen 127.0.0.1:%port%; location / { proxy_pass http://%app%; } LOCATION }"
+    samples = [
+        access.Sample(
+            (access.Line(server.replace("LOCATION", locations)),),
+            tuple(map(access.Request, (*targets.split(), *harmless))),
+        )
+        for locations, targets in hidden.items()
+    ]
+    comparison = Comparison(NginxAccess(), tmp_path)
+    found = [comparison.describe(each) for each in comparison.findings(samples) if each]
+    assert not found, "\n".join(found)
+    assert comparison.counts["forwarded"] == len(harmless) * len(samples)
+    assert comparison.counts["forwarded now"] == comparison.counts["forwarded"]
+
+
 def test_a_lost_access_rule_is_found_in_spite_of_a_note(tmp_path: Path) -> None:
     require("nginx")
     server = "server { listen 127.0.0.1:%port%; location / { deny all; proxy_pass http://%app%; } }"

@@ -183,12 +183,34 @@ matches_loosely(PyObject *entry, Span path)
     return script.size ? matches_path(any_case, script, 0, NULL) : found;
 }
 
+static int
+contains_any(Span path, PyObject *texts)
+{
+    for (Py_ssize_t i = 0; i < PyList_GET_SIZE(texts); i++)
+        if (contains(path, span_of(PyList_GET_ITEM(texts, i))))
+            return 1;
+    return 0;
+}
+
+/* Returns whether `path` has one of the `hidden_paths.COMMON_DISGUISES`, and a route hides a path.
+ */
+static int
+has_common_disguise(PyObject *path_tables, Span path)
+{
+    for (Py_ssize_t i = 0; i < PyTuple_GET_SIZE(path_tables); i++)
+        if (AS(PathTable, PyTuple_GET_ITEM(path_tables, i))->hides_paths)
+            return contains(path, TEXT("%2F")) || contains(path, TEXT("%0A"));
+    return 0;
+}
+
 int
 may_be_misread(PyObject *path_tables, Span path, int restricts_access, size_t work_max)
 {
     int is_judged = restricts_access;
     for (Py_ssize_t i = 0; i < PyTuple_GET_SIZE(path_tables); i++) {
         const PathTable *paths = AS(PathTable, PyTuple_GET_ITEM(path_tables, i));
+        if (contains_any(path, paths->disguises))
+            return 1;
         if (!PyList_GET_SIZE(paths->_spelling_entries))
             continue;
         is_judged = 1;
@@ -203,7 +225,8 @@ may_be_misread(PyObject *path_tables, Span path, int restricts_access, size_t wo
         }
     }
     return is_ambiguous(path) &&
-           (is_judged || contains(path, TEXT("..")) || contains(path, TEXT("%252")));
+           (is_judged || contains(path, TEXT("..")) || contains(path, TEXT("%252")) ||
+            has_common_disguise(path_tables, path));
 }
 
 int

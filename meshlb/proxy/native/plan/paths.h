@@ -22,7 +22,8 @@ size_t worst_regex_cost(PyObject *paths, Span path, Span head);
  * as for `/Admin` and `/admin`, or for `/public/..%2Fadmin`. Python then decides. The result is
  * also 1 if an exception is set, or if regular expressions could cost more than `work_max`.
  *
- * `path_tables` is a tuple of `PathTable`s. Python's version is `RouteTable._may_be_misread`.
+ * `path_tables` is a tuple of `PathTable`s. Python's version is `RouteTable._may_be_misread`
+ * together with `_may_be_disguised`.
  */
 int may_be_misread(PyObject *path_tables, Span path, int restricts_access, size_t work_max);
 

@@ -18,6 +18,8 @@
     F(list, _patterns) \
     F(list, _spelling_entries) /* The paths that are closed or limited in any spelling. */ \
     F(bool, _has_escapable_spelling) /* Escapes can hide one of them. */ \
+    F(bool, hides_paths) /* The node itself answers some paths, as with a redirect. */ \
+    F(list, disguises) /* The texts that can disguise these paths, but not every path. */ \
     F(object, wider_rules) /* The closed paths of less specific hosts, or None. */ \
     F(int, work_per_path_byte) \
     F(int, work_per_head_byte)

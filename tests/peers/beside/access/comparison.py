@@ -211,6 +211,8 @@ class Comparison:
             self.counts["refused"] += old.startswith(refusals)
             self.counts["served"] += old[0] == "2"
             self.counts["still served"] += old[0] == new[0] == "2"
+            self.counts["forwarded"] += old.startswith("200 app")
+            self.counts["forwarded now"] += new.startswith("200 app")
             is_alike = old == new or (old[0] not in "23" and new[0] not in "23")
             if old.startswith(refusals) and new[0] == "2":
                 fault = RESPELT if before[request.normalised()][0] == "2" else LET_IN

@@ -85,6 +85,49 @@ CASES: dict[str, tuple[list[str], dict[str, int]]] = {
         [f'path = "/Docs/*", {APP}', 'path = "/about", answer = { status = 204 }', REFUSE],
         {"/Docs/": SERVED, "/docs/": 403, "/About": 403},
     ),
+    "a redirect or a fixed answer gets its decoded path": (
+        [
+            'path = "/int/*", redirect = "/"',
+            'path = "/api/v4/off", answer = { status = 204 }',
+            'path_regex = "[.]bak$", redirect = "/", redirect_status = 302',
+            'path = "/office/*", not_from = ["127.0.0.1"], redirect = "/"',
+            'path = "/", exact = true, redirect = "/home"',
+        ],
+        {
+            "/int%2Fx": 308,
+            "/%69nt%2fx?a": 308,
+            "/%2Fint/x": 308,
+            "/.%2Fint%2F%2Fx": 308,
+            "/api%2Fv4/off": 204,
+            "/x.bak%0A": 302,
+            "/office%2Fx": SERVED,
+            "/api/v4/projects/group%2Fproject": SERVED,
+            "/@scope%2fpackage": SERVED,
+            "/x?next=/int%2Fx": SERVED,
+            # nginx lets these pass a redirect too.
+            "/Int%2Fx": SERVED,
+            "/int%252Fx": SERVED,
+            "//a%2F": SERVED,
+        },
+    ),
+    "punctuation in the path of a redirect": (
+        [
+            'path = "/@int/*", redirect = "/"',
+            'path = "/a%2Ab", redirect = "/"',
+            f'path = "/wiki", unless = [{{ path = "/wiki/a:b" }}], {APP}',
+            'path = "/wiki", answer = { status = 204 }',
+        ],
+        {"/%40int/x": 308, "/a*b": 308, "/wiki/a%3ab": 204, "/%40scope%2Fpackage": SERVED},
+    ),
+    "a route that names an escape keeps it from a redirect": (
+        [
+            f'path = "/a%2Fb", {APP}',
+            f"path_regex = '^/@[^/]+%2F', {APP}",
+            'path = "/@int/*", answer = { status = 204 }',
+            'redirect = "https://other.example"',
+        ],
+        {"/a%2Fb": SERVED, "/a/b": 308, "/@scope%2fpackage": SERVED, "/@int%2Fx": 204},
+    ),
     "a client that may use a path may use its spellings": (
         [f'path = "/admin", from = ["127.0.0.1"], {APP}', ADMIN],
         {"/Admin": SERVED},
@@ -231,6 +274,25 @@ async def test_the_order_of_the_file_lets_a_host_lift_a_refusal_and_a_route_name
         for _ in range(2):
             statuses = [await status(rig, path) for path in ("/admin", "/Keys", "/KEYS")]
             assert statuses == [SERVED, SERVED, 403]
+
+
+async def test_a_redirect_captures_from_the_decoded_path_and_does_not_loop(tmp_path):
+    routes = [
+        'path = "/old/*", redirect = "/new/{1}{query}"',
+        'path = "/go/*", redirect = "/{1}"',
+        'path = "/id/*/*", redirect = "/id/{1}%2F{2}"',
+    ]
+    locations = {
+        b"/old%2Fa%2Fb%20c%3F?d=%2F": b"/new/a/b%20c%3F?d=%2F",
+        b"/go%2F%5C%2Fother.example": b"/other.example",
+        b"/id/a/b": b"/id/a%2Fb",
+    }
+    async with serving(tmp_path, routes) as rig:
+        for _ in range(2):
+            for target, location in locations.items():
+                client = await rig.exchange(head(b"GET %b HTTP/1.1" % target, b"Host: shop"))
+                assert (await client.message())["location"] == location
+            assert await status(rig, "/id/a%2Fb") == SERVED
 
 
 async def test_a_dot_segment_reaches_no_path_without_a_route(tmp_path):

@@ -30,8 +30,8 @@ def result_of(routes: list[str], target: str, client: str = "192.0.2.1") -> int 
         (['{ path = "/a:b", refuse = 410 }', OPEN], "/a%3ab/c", 410),
         (['{ path = "/a:b", refuse = 410 }', OPEN], "/a%3Abc", "/a%3Abc"),
         (['{ path = "/a%2Fb", refuse = 410 }', OPEN], "/a/b", 410),
+        (['{ path = "/a:b", answer = {} }', CLOSED_IN_APP, OPEN], "/a%3Ab", 200),
         # An open route is not affected by the spellings of its path.
-        (['{ path = "/a:b", answer = {} }', CLOSED_IN_APP, OPEN], "/a%3Ab", "/a%3Ab"),
         (["{ refuse = 403 }", '{ path = "/a%3Ab", pool = "app" }'], "/a%3Ab", "/a%3Ab"),
         (["{ refuse = 403 }", '{ path = "/repo/Release", pool = "app" }'], "/repo/./Release",
          "/repo/./Release"),
