@@ -6,7 +6,7 @@ from typing import Final
 
 from meshlb.config import paths
 from meshlb.config.schema import RouteSettings
-from meshlb.foreign_syntax.nginx.templates import substituted, variables_in
+from meshlb.foreign_syntax.nginx.templates import has_literal_brace, substituted, variables_in
 
 _SCHEME: Final = r"\$(?:pass_access_)?scheme\b"
 _HOST: Final = r"\$(?:(?:best_http_|http_)?host|server_name)\b"
@@ -42,6 +42,8 @@ def with_placeholders(url: str) -> str:
 
 def sign_in_of(url: str) -> str:
     """Convert a URL with nginx variables to `sign_in`; empty if that is impossible."""
+    if has_literal_brace(url):
+        return ""
     url = with_placeholders(url)
     has_no_path = "://" in url.partition("?")[0] and url.partition("?")[0].count("/") == 2
     if has_no_path:

@@ -54,6 +54,11 @@ def variables_in(word: str) -> list[str]:
     return [piece.name for piece in pieces_of(word) if isinstance(piece, Variable)]
 
 
+def has_literal_brace(word: str) -> bool:
+    """Return whether the text of `word` has a brace, which a route would take for a placeholder."""
+    return any("{" in piece for piece in pieces_of(word) if isinstance(piece, str))
+
+
 def sole_variable(word: str) -> str:
     """Return the name of the variable that `word` consists of; empty if it is anything else."""
     match pieces_of(word):

@@ -156,7 +156,8 @@ def rewrite_options(target: str, match: Options) -> Options:
             template = template.removesuffix("?")
         elif "$request_uri" not in template and "$is_args$args" not in template:
             template += "$is_args$args"
-        return {**redirect_to("rewrite-target", template), "redirect_status": 302}
+        redirect = redirect_to("rewrite-target", template, has_groups=True)
+        return {**redirect, "redirect_status": 302}
 
     template = template if template.startswith(("/", "{")) else f"/{template}"
     if "{" in target or "$" in template or schema_error(RouteSettings, "rewrite", template):

@@ -13,6 +13,7 @@ from typing import Final
 from meshlb.config.schema import RouteSettings
 from meshlb.config.values.kinds import HOST_PORT_OR_UNIX
 from meshlb.foreign_syntax.nginx.login_urls import auth_path_of, sign_in_of, with_placeholders
+from meshlb.foreign_syntax.nginx.templates import has_literal_brace
 from meshlb.kubernetes.translation.annotations import Annotations
 from meshlb.kubernetes.translation.config_map import ControllerConfig
 from meshlb.kubernetes.translation.objects import (
@@ -137,12 +138,7 @@ def login_service(
         path = match[3]
     else:
         path = f"/{match[3]}"
-    # A brace that is not part of an nginx variable would be mistaken for a placeholder.
-    if (
-        match is None
-        or "{" in url.replace("${", "")
-        or schema_error(RouteSettings, "auth.path", path)
-    ):
+    if match is None or has_literal_brace(url) or schema_error(RouteSettings, "auth.path", path):
         advice = "expected a URL with no other variables than scheme, host, method and request_uri"
         annotations.add_finding(Finding("auth-url", advice, url, is_access_rule=True))
         return None

@@ -14,6 +14,7 @@ from meshlb.config.schema import RouteSettings
 from meshlb.config.schema.route import REQUESTS_MAX
 from meshlb.config.values.kinds import show_size
 from meshlb.core.networks import Networks, network_text
+from meshlb.foreign_syntax.nginx.templates import has_literal_brace
 from meshlb.kubernetes.translation.annotations import Annotations
 from meshlb.kubernetes.translation.config_map import ControllerConfig
 from meshlb.kubernetes.translation.cors import cors_options
@@ -209,13 +210,17 @@ def _redirect_options(annotations: Annotations) -> Options:
     return {}
 
 
-def redirect_to(subject: str, url: str) -> Options:
+def redirect_to(subject: str, url: str, *, has_groups: bool = False) -> Options:
     """Return the route options that redirect to `url`, which may contain nginx variables.
+
+    With `has_groups`, the braces in `url` are those of placeholders such as `{1}`.
 
     Raises:
         RejectedError: no route can express the redirect; `subject` names the annotation in the
             error. If the redirect were just left out, clients would reach the pods.
     """
+    if has_literal_brace(url) and not has_groups:
+        raise RejectedError(subject, "expected a URL without braces; write `{` as %7B", url)
     address = _HOST_VARIABLE.sub("{host}", url).replace("$is_args$args", "{query}")
     address, request_uri, after_request_uri = address.partition("$request_uri")
     scheme, _, host_and_path = address.partition("://")

@@ -137,6 +137,8 @@ def redirect_options(line: Line, notes: Notes) -> Options:
     words = line.action_words
     next_word = dict(pairwise(words))
     kind = next((word for word in ("scheme", "prefix", "location") if word in next_word), "")
+    if "{" in next_word.get(kind, ""):
+        return {}  # A route would take it for a placeholder.
     location = PLACEHOLDER_EXPRESSIONS[HOST].sub(HOST, next_word.get(kind, ""))
 
     # A route's `redirect` keeps the request's path if it has no path itself, and is a fixed address

@@ -59,6 +59,11 @@ _ADDED_VALUE_ADVICE: Final = (
     "may no longer keep the value of an earlier rule: check that `set_request` lists both"
 )
 
+_REPLACEMENT_ADVICE: Final = (
+    "a route can only set or remove whole headers, so the client's own value is now always "
+    "removed: see `headers`"
+)
+
 HEADER_EDIT_CASES_MAX: Final = 10
 """The most cases in the condition of a header edit, as each can multiply the later routes."""
 
@@ -270,6 +275,7 @@ class ListenerEdits:
         """
         edit = self.header_edit(line, section)
         if edit is None:
+            self._leave_out_replacement(line, options, section)
             return
         # A rule is taken for this section alone, any other line for all sections that inherit it.
         self.global_state.used.take(
@@ -328,6 +334,28 @@ class ListenerEdits:
             self.conditions.close_section(line, section, advice)
         else:
             self.draft.notes.add_for_line(line, advice)
+
+    def _leave_out_replacement(self, line: Line, options: Options, section: ProxySection) -> None:
+        """Remove a client's header if `line` replaces text in it, and applications may trust it."""
+        match line.words:
+            case ("http-request", "replace-header" | "replace-value", name, *_):
+                pass
+            case _:
+                return
+        earlier = (
+            header_edit_of(rule, self.context)
+            for rule, its_section in self.conditions.edits_before(line, section).items()
+            if self.conditions.of(rule, its_section) == ALWAYS
+        )
+        is_from_client = not any(edit and edit[1].lower() == name.lower() for edit in earlier)
+        if (
+            is_from_client
+            and _protects_header("set_request", name)
+            and self.conditions.of(line, section)
+            and header_fields.edit(options, "remove_request", name)
+        ):
+            self.global_state.used.take_all(line)
+            self.draft.notes.add_for_line(line, _REPLACEMENT_ADVICE)
 
 
 def _protects_header(action: str, name: str) -> bool:

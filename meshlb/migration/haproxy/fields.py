@@ -8,7 +8,7 @@ import re
 from collections.abc import Container
 from typing import Final
 
-from meshlb.core.protocols.http.placeholders import CLIENT, HOST, REQUEST_ID, USER
+from meshlb.core.protocols.http.placeholders import CLIENT, HOST, IN_FIELDS, REQUEST_ID, USER
 from meshlb.migration.haproxy.conditions import ConditionContext
 from meshlb.migration.haproxy.syntax import CONDITION, Line, unset_variables_in, word_after
 from meshlb.migration.routing.client_certificates import FIELD_BY_HAPROXY_SAMPLE
@@ -107,6 +107,9 @@ def header_edit_of(
     if copies_itself and not name.lower().startswith("x-forwarded-"):
         return ()  # The header is set to its own value, which meshlb passes on anyway.
 
+    # HAProxy sends a text such as `{client}` as it is, which meshlb cannot. Its brace is therefore
+    # written as an expression, so that it counts as one that has no placeholder.
+    value = re.sub(IN_FIELDS.pattern, lambda text: "%[str({)]" + text[0][1:], value)
     value = re.sub(r"%\[dst_port\]|%fp\b", str(context.port), value)
     for placeholder, pattern in PLACEHOLDER_EXPRESSIONS.items():
         value = pattern.sub(placeholder, value)

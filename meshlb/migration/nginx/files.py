@@ -66,7 +66,7 @@ def static_file_options(scope: Scope, locations: Locations, server: Scope) -> Op
         page := _relative_file(_file_at(path_in(candidates[0]), locations, server), folder)
     ):
         # The first candidate is a fixed file that exists, so every request gets it.
-        return {"files": folder, "rewrite": f"/{page}"}
+        return {"files": folder, **_rewrite_to(page)}
     if fallback == "=404" and candidates and candidates[-1].startswith("/"):
         fallback = candidates.pop()  # A fixed page before `=404` is the real fallback.
     if not _SUPPORTED_CANDIDATES.issuperset(candidates) or (
@@ -121,6 +121,11 @@ def _relative_file(page: Path | None, folder: str) -> str:
     return str(page.relative_to(folder))
 
 
+def _rewrite_to(file_name: str) -> Options:
+    """Return the option that serves one file, whose braces must not become placeholders."""
+    return {"rewrite": "/" + file_name.replace("{", "%7B").replace("}", "%7D")}
+
+
 def _alias_options(target: str, location: Directive) -> Options | None:
     """Return the options for `alias target` in a location; None if a route cannot have them."""
     *modifiers, path = location.words
@@ -137,7 +142,7 @@ def _alias_options(target: str, location: Directive) -> Options | None:
         prefix, _, requested_name = path.rpartition("/")
         if requested_name != file_name:
             prefix = ""
-            options = {"rewrite": f"/{file_name}"}
+            options = _rewrite_to(file_name)
     elif path.endswith("/") and not target.endswith("/"):
         return None  # nginx would append the rest of the path to the folder's name, without a `/`.
     else:

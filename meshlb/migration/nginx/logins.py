@@ -19,7 +19,7 @@ from meshlb.config.loader import read_users
 from meshlb.core.expressions import ExpressionError, expression_of
 from meshlb.foreign_syntax.nginx.login_urls import auth_path_of, sign_in_of, with_placeholders
 from meshlb.foreign_syntax.nginx.parser import Directive
-from meshlb.foreign_syntax.nginx.templates import substituted, variables_in
+from meshlb.foreign_syntax.nginx.templates import has_literal_brace, substituted, variables_in
 from meshlb.migration.draft import (
     HOW_TO_REFUSE_ADVICE,
     Options,
@@ -262,7 +262,8 @@ def _read_auth_request(scope: Scope, directive: Directive, server: ServerAccess)
         path = url[3] or path
     elif url[3] is not None:  # Without one, it replaces only the location's prefix.
         path = url[3] + path.removeprefix("".join(location.blocks[0].words[-1:]))
-    if pool is None or not is_valid_option("listener.*.routes.*.auth.path", path):
+    is_valid_path = is_valid_option("listener.*.routes.*.auth.path", path)
+    if pool is None or has_literal_brace(path) or not is_valid_path:
         http.add_lost_rule(directive, _NO_SERVICE_ADVICE)
         return {}
 
@@ -489,7 +490,7 @@ def _read_sign_in(
         target = "" if return_directive is None else "".join(return_directive.words[-1:])
     elif target.startswith("/") and not variables_in(target):
         # `rd` tells the login page which path the client asked for.
-        target += ("&" if "?" in target else "?") + "rd={path}"
+        target += ("&" if "?" in target else "?") + "rd=$request_uri"
     if sign_in := sign_in_of(target):
         auth["sign_in"] = sign_in
     else:

@@ -8,6 +8,7 @@ from typing import Final
 from meshlb.config.schema.route import OWN_PLACES
 from meshlb.foreign_syntax.nginx.parser import Directive
 from meshlb.foreign_syntax.nginx.templates import (
+    has_literal_brace,
     path_in,
     substituted,
     variables_in,
@@ -321,7 +322,8 @@ def _path_changes(
         else:
             yield expression.condition, options
 
-    if uri is not None and variables_in(uri):  # It refers to groups in the regex of the location.
+    # Variables refer to groups in the regex of the location. `rewrite_to` refuses a brace.
+    if uri is not None and (variables_in(uri) or has_literal_brace(uri)):
         options = None if regex is None else regex.rewrite_to(uri)
         uri = None
         if options is not None:

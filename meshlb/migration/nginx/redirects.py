@@ -7,6 +7,7 @@ from typing import Final
 from meshlb.foreign_syntax.nginx.parser import Directive
 from meshlb.foreign_syntax.nginx.templates import (
     Variable,
+    has_literal_brace,
     path_in,
     pieces_of,
     substituted,
@@ -144,8 +145,8 @@ def _redirect(url: str, constants: Mapping[str, str], regex: PathExpression | No
 
     `regex` is the expression to whose groups `$1` refers.
     """
-    if any("{" in piece for piece in pieces_of(url) if isinstance(piece, str)):
-        return {}  # A route would take it for a placeholder.
+    if has_literal_brace(substituted(url, constants)):
+        return {}
     # Browsers resolve a bare path against the scheme, host and port that they have asked for.
     url = re.sub(rf"\A{constants['scheme']}://\$http_host(?=/)", "", substituted(url, constants))
     url = substituted(url, {"host": "{host}", "http_host": "{host}"})

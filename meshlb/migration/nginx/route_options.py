@@ -229,8 +229,10 @@ def _edit_headers(
 
     `access_options` has the options of all refusals and logins of the route.
     """
+    constants = server.variables.constants().items()
     known_variables = {
-        **server.variables.constants(),
+        # nginx sends a text such as `{client}` as it is; meshlb would replace it.
+        **{name: text for name, text in constants if not header_fields.has_placeholder(text)},
         "proxy_host": upstream,
         **({"remote_user": "{user}"} if "users_file" in access_options else {}),
     }

@@ -10,6 +10,7 @@ import re
 from typing import Final
 
 from meshlb.core.expressions import ExpressionError, expression_of, path_expression_of
+from meshlb.foreign_syntax.nginx.templates import has_literal_brace
 from meshlb.migration.draft import Options, is_valid_option
 from meshlb.migration.routing.criteria import (
     ALWAYS,
@@ -77,6 +78,8 @@ class PathExpression:
 
     def rewrite_to(self, template: str) -> Options | None:
         """Return the options that rewrite paths to `template`; None if a route cannot."""
+        if has_literal_brace(template):
+            return None
         path = self.convert_template(template)
         is_valid = "$" not in path and is_valid_option("listener.*.routes.*.rewrite", path)
         return self.with_regex_if_needed({"rewrite": path}) if is_valid else None

@@ -45,8 +45,9 @@ _SINGLE_HEADER_NAME: Final = re.compile(r"\w+(?:[.-]\w+)*", re.ASCII)
 """Matches a single header name; other characters, or a final `-`, are taken for a pattern."""
 
 _STANDARD_CLIENT_HEADER: Final = re.compile(
-    r"(?:accept|content|if|sec)-.+|accept|authorization|cache-control|cookie|date|expect|from|host|"
-    r"max-forwards|origin|pragma|range|referer|te|trailer|transfer-encoding|user-agent|via"
+    r"(?:accept|content|if|sec)-.+|accept|authorization|cache-control|cookie|date|destination|expect|"
+    r"from|host|max-forwards|origin|pragma|range|referer|te|trailer|transfer-encoding|user-agent|"
+    r"via"
 )
 """Matches request fields that clients write for the application, and that no proxy adds."""
 
@@ -103,7 +104,7 @@ _is_relayed_by_own_name: Final = re.compile(
 """Matches the fields for which a variable of the same name, such as `$content_type`, stands for the
 incoming value. With others, such as `Remote-User $remote_user`, nginx overwrites that value.
 """
-_has_placeholder: Final = re.compile(IN_FIELDS.pattern).search
+has_placeholder: Final = re.compile(IN_FIELDS.pattern).search
 """Finds a placeholder, such as `{client}`, that meshlb would replace in the value of a field."""
 _REMOVE_ACTION_BY_SET_ACTION: Final = {
     "set_request": "remove_request",
@@ -235,7 +236,7 @@ def _edit_field(
     """Apply nginx's edit of one field; return the advice for a note, or "" if none is needed."""
     lower_name = name.lower()
     value = substituted(value, {})
-    if _has_placeholder(value.replace("${", "$")):
+    if has_placeholder(value.replace("${", "$")):
         # nginx sends a text such as `{client}` as it is; meshlb would replace it.
         if action == "set_request":
             return handle_unsupported_value(options, name, value)

@@ -115,6 +115,7 @@ def test_long_names_stay_apart(cluster: Cluster) -> None:
         ({"proxy-ssl-secret": "shop/ca", "proxy-ssl-verify": "on"}, "enforce proxy-ssl-secret"),
         ({"auth-url": "http://login.test:7900/"}, "not one that the nodes use"),
         ({"permanent-redirect": "https://$arg_to/"}, "no other variables than $host"),
+        ({"permanent-redirect": "https://b.test/{host}"}, "without braces"),
         ({**LOGIN, "auth-response-headers": "Cookie"}, "cannot set this header"),
         ({"auth-url": "https://$host/admin/verify"}, "expected an object without a login"),
     ],

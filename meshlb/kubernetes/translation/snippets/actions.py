@@ -8,7 +8,7 @@ from meshlb.config.schema.route import ANSWER_STATUSES, REFUSALS
 from meshlb.core.expressions import path_expression_of
 from meshlb.core.networks import Networks
 from meshlb.foreign_syntax.nginx.parser import Directive
-from meshlb.foreign_syntax.nginx.templates import substituted, variables_in
+from meshlb.foreign_syntax.nginx.templates import has_literal_brace, substituted, variables_in
 from meshlb.kubernetes.translation.locations import URL_SCHEMES
 from meshlb.kubernetes.translation.objects import Options, RejectedError, schema_error
 from meshlb.kubernetes.translation.policy import normalise_network, redirect_to
@@ -87,7 +87,8 @@ def _redirects(directive: Directive, url: str, status: int, regex: str) -> list[
     routes = []
     for scheme in ("http", "https") if "scheme" in variables else ("",):
         try:
-            route = redirect_to(directive.name, substituted(url, {"scheme": scheme}))
+            address = substituted(url, {"scheme": scheme})
+            route = redirect_to(directive.name, address, has_groups=has_groups)
         except RejectedError:
             raise UnsupportedError(directive, _URL_ADVICE) from None
         if has_groups:
@@ -107,7 +108,7 @@ def _with_groups(directive: Directive, target: str, regex: str) -> str:
 
 def _checked(directive: Directive, target: str) -> str:
     """Return `target`, unless it has a brace that a route would take for a placeholder."""
-    if "{" in target.replace("${", ""):
+    if has_literal_brace(target):
         raise UnsupportedError(directive, "expected no braces in a path or URL")
     return target
 

@@ -6,6 +6,7 @@ from typing import Final
 from meshlb.config.schema import RouteSettings
 from meshlb.foreign_syntax.nginx.login_urls import auth_path_of
 from meshlb.foreign_syntax.nginx.parser import Directive
+from meshlb.foreign_syntax.nginx.templates import has_literal_brace
 from meshlb.kubernetes.translation.locations import matches
 from meshlb.kubernetes.translation.logins import LoginService
 from meshlb.kubernetes.translation.objects import schema_error
@@ -35,7 +36,7 @@ def login_of(auth_request: Directive, location: Directive | None) -> LoginServic
     if url is None or url[2] == "upstream_balancer":
         raise UnsupportedError(auth_request, _ADVICE)
     path = url[3] or auth_request.value
-    if schema_error(RouteSettings, "auth.path", path):
+    if has_literal_brace(path) or schema_error(RouteSettings, "auth.path", path):
         raise UnsupportedError(auth_request, _ADVICE)
 
     for directive in location.block or ():

@@ -7,7 +7,7 @@ import pytest
 from meshlb.migration.haproxy.conditions import ConditionContext
 from meshlb.migration.haproxy.fields import header_edit_of
 from tests.unit.migration.haproxy.samples import line
-from tests.unit.migration.importing import imported
+from tests.unit.migration.importing import HAPROXY, imported, listener_of
 
 
 @pytest.mark.parametrize(
@@ -54,3 +54,22 @@ def test_fields_that_are_added_stand_beside_each_other_and_beside_those_of_http(
         "add_request": {"Accept-Language": "en"},
         "add_response": {"Vary": "Origin, Cookie"},
     }
+
+
+@pytest.mark.parametrize(
+    ("lines", "headers"),
+    [
+        (["replace-header X-Role .* guest"], {"remove_request": ["X-Role"]}),
+        (["replace-value X-Role admin guest if { path /a }"], {"remove_request": ["X-Role"]}),
+        (["set-header X-Role a", "replace-header X-Role a b"], {"set_request": {"X-Role": "a"}}),
+        ([r"replace-header Destination ^https(.*) http\1"], None),
+        (["replace-header Cookie a b"], None),
+    ],
+)
+def test_a_lost_replacement_passes_no_value_of_the_client_that_applications_may_trust(
+    lines: list[str], headers: dict[str, object] | None
+) -> None:
+    found = imported(HAPROXY % "\n".join(f"http-request {each}" for each in lines))
+    assert listener_of(found).get("headers") == headers
+    (note,) = found.notes.lines()
+    assert "only set or remove whole headers" in note
