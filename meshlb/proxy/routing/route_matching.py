@@ -103,6 +103,9 @@ LABELS_MAX: Final = 128
 _REFUSAL_ID: Final = b"refuses"
 """The `Route.id` of the refusals that the search itself makes, and that belong to no route."""
 
+_PERCENT: Final = ord("%")
+"""Python finds a number in bytes several times as fast as it finds a string."""
+
 _NO_TABLES: Final[frozenset[PathTable]] = frozenset()
 
 CLIENT_DEPENDENT_REASONS: Final = (
@@ -431,14 +434,15 @@ class RouteTable:
             client: the client whose certificate is checked if the route requires one; None: that
                 check is skipped.
         """
-        if self.restricts_access and b"%" in request.host:
+        if self.restricts_access and _PERCENT in request.host:
             # URL parsers decode `%61dmin.example`, but routes and most servers do not.
             return self.refusal_route(400)
         path_tables = self._path_tables_of(request.host)
-        has_expressions = any(
-            paths.work_per_path_byte or paths.work_per_head_byte for paths in path_tables
-        )
-        budget = RegexBudget() if has_expressions else None
+        budget = None
+        for paths in path_tables:
+            if paths.work_per_path_byte or paths.work_per_head_byte:
+                budget = RegexBudget()
+                break
 
         is_decided = reason_to_skip is not None
         route_of = self._router(request, path_tables, budget, reason_to_skip, client)
@@ -683,7 +687,7 @@ class RouteTable:
 def _may_be_disguised(path: bytes, path_tables: Sequence[PathTable]) -> bool:
     """Return whether `path`, as it was sent, may be one that a route hides once it is decoded."""
     for paths in path_tables:
-        if paths.disguises or (paths.hides_paths and b"%" in path):
+        if paths.disguises or (paths.hides_paths and _PERCENT in path):
             normalised = normalised_pattern(path)
             if any(text in normalised for text in (*COMMON_DISGUISES, *paths.disguises)):
                 return True
