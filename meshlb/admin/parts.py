@@ -88,6 +88,7 @@ class AdminParts:
         self.confirmations = Confirmations(mesh, serving, node.config.reloader, node.addresses)
         self.draining = DrainCommands(
             mesh,
+            serving.plane.stick_table,
             store,
             monitor.pools.usage.survey,
             clock_ahead_s,
@@ -106,7 +107,9 @@ class AdminParts:
         self.audit_log = AuditLog(mesh)
         self.move_reports = move_reports
         self.pins = PinCommands(mesh, store, serving)
-        self.pool_rebalance = PoolRebalance(mesh, store, monitor.pools.usage)
+        self.pool_rebalance = PoolRebalance(
+            mesh, serving.plane.stick_table, store, monitor.pools.usage
+        )
         self.rebalance = RebalanceCommands(rebalancer)
         self.rollouts = RolloutCommands(mesh, serving.counters)
         self.splits = SplitCommands(mesh, store, serving)

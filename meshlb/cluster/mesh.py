@@ -47,7 +47,7 @@ from meshlb.cluster.membership.retirements import Retirements
 from meshlb.cluster.membership.seeds import JoinAttempts, SeedResolver, Seeds
 from meshlb.cluster.membership.zones import MemberZones
 from meshlb.cluster.options import ClusterOptions
-from meshlb.cluster.pins.interfaces import ClaimPolicy, LocalTable, TableStore
+from meshlb.cluster.pins.interfaces import LocalTable, TableStore
 from meshlb.cluster.pins.replicated_pins import ReplicatedPins
 from meshlb.cluster.pins.stick_table import MemberTable, TableClock
 from meshlb.cluster.secrets import ClusterKeys
@@ -69,7 +69,7 @@ from meshlb.core.pins.log import ReplicationLog
 from meshlb.core.pins.pin import Pin
 from meshlb.core.pins.slots import SlotMap
 from meshlb.counters import MeshCounters
-from meshlb.hooks import LateBound, Notification
+from meshlb.hooks import Notification
 from meshlb.model import (
     Address,
     BackendName,
@@ -116,8 +116,7 @@ class Mesh(TombstoneKeeper):
         broadcasts, best_effort: messages between members, with acknowledgements and without; in a
             node without a cluster, they reach nobody.
         fitness: which degraded members have given up duties, such as floating addresses, and why.
-        table, clock: the stick table as the proxy uses it, and the clock by which pins expire.
-        claim_policy: the data plane needs `table`, so the node binds this once it has both.
+        table, clock: this member's stick table, and the clock by which pins expire.
         loop: runs the state machines of membership, pins and values.
         pins: claims, replicates and repairs pins.
         disk: writes the small files in `data_dir`; the node runs it once the table is in sync.
@@ -176,7 +175,6 @@ class Mesh(TombstoneKeeper):
         self.value_streams = LinkStreams()
         self.loop = RealTimeLoop(reactor)
         is_strict = cluster is not None and cluster.is_strict
-        self.claim_policy: LateBound[ClaimPolicy] = LateBound()
         self.pins = self._new_pins(store, last_contact, is_strict=is_strict)
         self._member: ClusterMember | None = None
         self._view_watchers: list[Callable[[], None]] = []
@@ -202,9 +200,7 @@ class Mesh(TombstoneKeeper):
             self.fitness = member.dispatcher.fitness
             member.dispatcher.on_view_changed.subscribe(self._on_view_changed)
             self._streams.links = self.value_streams.links = member.links
-        self.table = MemberTable(
-            self.pins, self.clock, self.membership, self.claim_policy, is_strict=is_strict
-        )
+        self.table = MemberTable(self.pins, self.clock, self.membership, is_strict=is_strict)
 
     def _new_pins(
         self, store: TableStore, last_contact: float | None, *, is_strict: bool
@@ -213,7 +209,6 @@ class Mesh(TombstoneKeeper):
             LocalTable(self.name, store, self._streams, self.counters),
             log=ReplicationLog(self.boot_id),
             loop=self.loop,
-            policy=self.claim_policy,
             now=self.clock.now,
             ahead_s=self.clock.ahead_s,
             is_strict=is_strict,

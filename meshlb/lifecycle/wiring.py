@@ -69,8 +69,8 @@ from meshlb.node.redis.redis_gate import RedisGate
 from meshlb.node.redis.redis_service import RedisService
 from meshlb.node.sensors.serving_sensors import ServingSensors
 from meshlb.node.serving import Serving, workers_wanted
-from meshlb.node.sessions.claim_policy import NodeClaimPolicy
 from meshlb.node.sessions.move_reports import MoveReports
+from meshlb.node.sessions.node_table import ClaimRouter, NodeTable
 from meshlb.node.sessions.room_fence import RoomFence
 from meshlb.node.sessions.session_balancing import publish_pin_counts
 from meshlb.node.supervision.signals import Supervision
@@ -171,12 +171,13 @@ class Node:
         self.stage = Stage(has_previous_process=parts.handoff is not None)
         call_each("start", [log_setting_warnings], settings)
         self.mesh = self._new_mesh(settings, store, parts)
+        self._table = NodeTable(self.mesh.table)
 
         self.is_first_in_process = parts.serving is None
         if parts.serving is None:
             parts.serving = self._new_serving()
         else:  # An upgrade has failed, so the paused data plane gets the new stick table.
-            parts.serving.handover.attach_table(store, self.mesh.table, self.mesh.clock.now)
+            parts.serving.handover.attach_table(store, self._table, self.mesh.clock.now)
         self.serving = parts.serving
         self._wire_sessions()
         with Contained("fitness checks"):  # The node continues without the duties it had given up.
@@ -327,10 +328,11 @@ class Node:
             self.parts.state.down_before_cut,
         )
         self.serving.fence_rooms(is_fenced=self.parts.state.are_rooms_fenced)
-        policy = NodeClaimPolicy(
+        router = ClaimRouter(
             self.mesh, self.serving, self.store, self._peer_health, self.room_fence
         )
-        self.mesh.claim_policy.bind(policy)
+        self._table.router.bind(router)
+        self.mesh.pins.is_backend_down.bind(router.is_backend_down)
         with Contained("monitoring"):
             self.parts.monitoring.restore_faults(self.parts.state)
 
@@ -617,7 +619,7 @@ class Node:
         workers = Supervisor(
             workers_wanted(self.settings),
             store=self.store,
-            table=self.mesh.table,
+            table=self._table,
             table_now=self.mesh.clock.now,
             is_strict=cluster is not None and cluster.mode == "strict",
             spawner=self.parts.worker_spawner,
@@ -636,7 +638,7 @@ class Node:
         self.parts.listening.listeners = {}
         return DataPlane(
             self.settings,
-            self.mesh.table,
+            self._table,
             reactor=self.parts.reactor,
             table_now=self.mesh.clock.now,
             cookie_secrets=cookie_secrets,

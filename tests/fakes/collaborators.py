@@ -10,37 +10,10 @@ import trio
 from meshlb.admin.commands.keys import KeyCommands
 from meshlb.cluster.backends.overrides import LocalTarget, Overrides
 from meshlb.cluster.mesh import Mesh
-from meshlb.cluster.pins.interfaces import ClaimPolicy, OnClaimed, OnMoveChecked
-from meshlb.cluster.pins.stick_table import MemberTable
 from meshlb.cluster.secrets import ClusterKeys
-from meshlb.core.pins.pin import Proposal
 from meshlb.core.pins.slots import TieWatch
-from meshlb.model import BackendName, NodeName, PoolName
+from meshlb.model import NodeName
 from meshlb.wire.messages import Override
-
-
-class AsProposed(ClaimPolicy):
-    """Permits every move, and sends each claim to `table` at once, with its proposed backend."""
-
-    def __init__(self, table: MemberTable) -> None:
-        self._table = table
-
-    def claim_balanced(self, proposal: Proposal, on_done: OnClaimed) -> None:
-        self._table.claim_as_proposed(proposal, on_done)
-
-    claim_shared = claim_balanced
-
-    def check_move(self, pool: PoolName, backend: BackendName, on_checked: OnMoveChecked) -> None:
-        on_checked(True)
-
-    def choose_by_hash(self, proposal: Proposal) -> BackendName:
-        return proposal.backend
-
-    def is_down(self, pool: PoolName, backend: BackendName) -> bool:
-        return False
-
-    def why_leaving(self, proposal: Proposal) -> str:
-        return ""
 
 
 class FixedTies(TieWatch):
@@ -103,7 +76,7 @@ def key_commands(mesh: Mesh, **arguments: Any) -> KeyCommands:
 def bare_mesh(name: NodeName, **arguments: Any) -> Mesh:
     """Return a `Mesh` that works without the rest of a node."""
     mesh = Mesh(name, **{"on_override": ignore, "on_keys": ignore} | arguments)
-    mesh.claim_policy.bind(AsProposed(mesh.table))
+    mesh.pins.is_backend_down.bind(lambda pin: False)
     mesh.overrides.targets.bind(Targets())
     mesh.fitness.policy.bind(GIVES_UP_DUTIES)
     mesh.membership.ties.serving.bind(Serving())

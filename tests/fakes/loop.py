@@ -6,9 +6,7 @@ from meshlb.cluster.member_loop import MemberLoop
 from meshlb.cluster.pins.interfaces import LocalTable
 from meshlb.cluster.pins.replicated_pins import ReplicatedPins
 from meshlb.core.pins.log import ReplicationLog
-from meshlb.hooks import LateBound
 from meshlb.model import BootId
-from tests.fakes.collaborators import AsProposed
 
 
 class ManualLoop(MemberLoop):
@@ -33,10 +31,8 @@ class ManualPins(ReplicatedPins):
     """The pins of a member, alone in such a loop."""
 
     def __init__(self, table: LocalTable, boot_id: int, now: Callable[[], float]) -> None:
-        policy = LateBound(stand_in=AsProposed(None))
-        super().__init__(
-            table, log=ReplicationLog(BootId(boot_id)), policy=policy, loop=ManualLoop(now), now=now
-        )
+        super().__init__(table, log=ReplicationLog(BootId(boot_id)), loop=ManualLoop(now), now=now)
+        self.is_backend_down.bind(lambda pin: False)
         self.is_member_synced.bind(lambda name: False)
 
     def run_once(self) -> None:

@@ -30,6 +30,7 @@ from meshlb.admin.commands.pin_moves import (
 from meshlb.cluster.backends.survey import BackendSurvey, BackendUse
 from meshlb.cluster.mesh import Mesh
 from meshlb.core.affinity.keys.session_key import KeyRule
+from meshlb.core.affinity.pins.table import StickTable
 from meshlb.core.affinity.pins.version_pins import NEW_SESSION_TTL_S, version_name
 from meshlb.core.affinity.split import Split
 from meshlb.core.pins.pin import MS_PER_S, Pin, touch_interval_s
@@ -60,6 +61,7 @@ class DrainCommands:
     def __init__(
         self,
         mesh: Mesh,
+        table: StickTable,
         store: LmdbPins,
         survey: BackendSurvey,
         clock_ahead_s: Callable[[NodeName], float | None],
@@ -74,6 +76,7 @@ class DrainCommands:
             saving_rooms_s: returns for how long a backend may still save the rooms that have left
                 it.
         """
+        self._table = table
         self._clock_ahead_s = clock_ahead_s
         self._saving_rooms_s = saving_rooms_s
         self._mesh = mesh
@@ -236,7 +239,7 @@ class DrainCommands:
             async with aclosing(self._pages_of_pins(pool, backend, positions)) as pages:
                 async for page in pages:
                     ready = [(key, pin) for key, pin in page if position_of(key) not in writing]
-                    moved += await move_pins(self._mesh, ready, redirect)
+                    moved += await move_pins(self._mesh, self._table, ready, redirect)
             if not writing:
                 return moved
             await trio.sleep(ROOM_WRITES_POLL_S)

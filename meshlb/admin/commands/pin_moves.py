@@ -10,6 +10,7 @@ from typing import Final
 import trio
 
 from meshlb.cluster.mesh import Mesh
+from meshlb.core.affinity.pins.table import StickTable
 from meshlb.core.pins.pin import Pin, Proposal, proposal_from_pin
 from meshlb.errors import AdminError, NoQuorumError
 from meshlb.model import SessionKey
@@ -59,6 +60,7 @@ def move_targets(pool: Pool) -> list[Backend]:
 
 async def move_pins(
     mesh: Mesh,
+    table: StickTable,
     pins: Sequence[tuple[SessionKey, Pin]],
     redirect: Redirect,
     on_moved: Callable[[Pin], None] = lambda old_pin: None,
@@ -88,7 +90,7 @@ async def move_pins(
                 moved_from_epoch=pin.epoch,
             )
             try:
-                agreed = await mesh.table.claim(proposal)
+                agreed = await table.claim(proposal)
                 if agreed.backend != pin.backend:
                     moved += 1
                     if agreed.claimer == mesh.name:

@@ -27,8 +27,9 @@ from meshlb.admin.commands.pin_moves import (
 )
 from meshlb.cluster.asking import unreachable_nodes
 from meshlb.cluster.mesh import Mesh
+from meshlb.core.affinity.pins.table import StickTable
 from meshlb.core.load.pool_rebalancing import IssuedIds, session_changes_for, take_move
-from meshlb.core.pins.pin import ANY_IF_UNPINNED, Pin, Proposal
+from meshlb.core.pins.pin import Choice, Pin, Proposal
 from meshlb.errors import AdminError
 from meshlb.logs.recent_moves import REBALANCED, recent_moves
 from meshlb.model import BackendName, SessionKey, position_of
@@ -46,7 +47,8 @@ each may have to be hashed.
 class PoolRebalance:
     """Plans and makes the moves; it raises `AdminError` to refuse a request."""
 
-    def __init__(self, mesh: Mesh, store: LmdbPins, usage: BackendUsage) -> None:
+    def __init__(self, mesh: Mesh, table: StickTable, store: LmdbPins, usage: BackendUsage) -> None:
+        self._table = table
         self._mesh = mesh
         self._store = store
         self._usage = usage
@@ -171,7 +173,7 @@ class PoolRebalance:
 
         def redirect(pin: Proposal) -> Proposal:
             # The marker says that the target is fixed, and that this move is not a failover.
-            return replace(pin, backend=targets[pin.key], by_hash=ANY_IF_UNPINNED)
+            return replace(pin, backend=targets[pin.key], choice=Choice.FIXED_UNLESS_UNPINNED)
 
         def count_move(old_pin: Pin) -> None:
             # The stick table reports only failovers.
@@ -190,7 +192,7 @@ class PoolRebalance:
             with self._mesh.pins.history.moves.by_operator(
                 [key for key, _ in ready], "an operator rebalanced the pool"
             ):
-                moved += await move_pins(self._mesh, ready, redirect, count_move)
+                moved += await move_pins(self._mesh, self._table, ready, redirect, count_move)
             if pins:
                 await trio.sleep(ROOM_WRITES_POLL_S)
         return moved

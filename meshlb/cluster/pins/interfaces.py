@@ -1,7 +1,7 @@
-"""Interfaces of the store, the streams and the data plane, as the parts for pins use them.
+"""Interfaces of the store and the streams, as the parts for pins use them.
 
-In a node, `meshlb.store.LmdbPins`, `meshlb.cluster.transport.links.LinkStreams` and
-`meshlb.node.sessions.claim_policy.NodeClaimPolicy` implement them; the simulator has its own.
+In a node, `meshlb.store.LmdbPins` and `meshlb.cluster.transport.links.LinkStreams` implement them;
+the simulator has its own.
 """
 
 from collections.abc import Callable, Collection
@@ -9,41 +9,18 @@ from typing import Protocol
 
 from meshlb.cluster.pins.last_contact import ContactStore
 from meshlb.core.pins.digest import Buckets
-from meshlb.core.pins.pin import Pin, Proposal
+from meshlb.core.pins.pin import Pin
 from meshlb.core.pins.quota import PinQuota
 from meshlb.core.pins.replica import PinStore
 from meshlb.counters import MeshCounters
 from meshlb.errors import NoQuorumError
-from meshlb.model import BackendName, NodeName, PoolName, SessionKey
+from meshlb.model import NodeName, SessionKey
 from meshlb.records import dataclass
 from meshlb.store.pins.bulk import PackedRun
 from meshlb.store.pins.names import NameNumbers
 from meshlb.wire.messages import Message, TableRun
 
 OnClaimed = Callable[[Pin | NoQuorumError], None]
-OnMoveChecked = Callable[[bool], None]
-
-
-class ClaimPolicy(Protocol):
-    """The decisions about a claim that need the backends, which the cluster does not know."""
-
-    def claim_shared(self, proposal: Proposal, on_done: OnClaimed) -> None:
-        """Claim a key that many clients share, like `claim_balanced`, perhaps after a delay."""
-
-    def check_move(self, pool: PoolName, backend: BackendName, on_checked: OnMoveChecked) -> None:
-        """Call back with whether sessions may fail over; not if only this node is at fault."""
-
-    def claim_balanced(self, proposal: Proposal, on_done: OnClaimed) -> None:
-        """Call `MemberTable.claim_as_proposed`, perhaps with a backend that has less load."""
-
-    def choose_by_hash(self, proposal: Proposal) -> BackendName:
-        """Return the backend that hashing the proposal's key gives, so that nodes choose alike."""
-
-    def is_down(self, pool: PoolName, backend: BackendName) -> bool:
-        """Return whether the pool has this backend, but cannot send its sessions there."""
-
-    def why_leaving(self, proposal: Proposal) -> str:
-        """Return why the session cannot stay at `moved_from`, for the history of its key."""
 
 
 class Streams(Protocol):

@@ -33,7 +33,7 @@ from typing import Any, Final, get_args
 from meshlb.cluster.member_loop import DONE, Commit, Machine, MemberLoop
 from meshlb.cluster.pins.anti_entropy import RepairMessage, RepairSchedule
 from meshlb.cluster.pins.history import HealedPartitions, History
-from meshlb.cluster.pins.interfaces import ClaimPolicy, LocalTable, TableStore
+from meshlb.cluster.pins.interfaces import LocalTable, TableStore
 from meshlb.cluster.pins.replication import Replication
 from meshlb.cluster.pins.table_transfer import PullServer
 from meshlb.core.affinity.pins.version_pins import pool_named_by, version_name
@@ -53,8 +53,6 @@ from meshlb.core.pins.events import (
 )
 from meshlb.core.pins.log import ReplicationLog
 from meshlb.core.pins.pin import (
-    ANY_BACKEND,
-    ANY_IF_UNPINNED,
     MS_PER_S,
     Pin,
     Proposal,
@@ -120,6 +118,7 @@ class ReplicatedPins(Machine[Effect]):
         healed_partitions: counts the pins that moved when network partitions healed.
         history: the latest changes of each key's pin, for operators.
         table_fetcher: chooses how to get a peer's table.
+        is_backend_down: says whether the pool of a pin has its backend, but cannot use it.
         is_member_synced: says whether a member reports that it has the whole table.
         pull_server: sends this node's table to peers.
         buckets: the table's checksums; code that drops records from the store has to update them.
@@ -138,7 +137,6 @@ class ReplicatedPins(Machine[Effect]):
         *,
         log: ReplicationLog,
         loop: MemberLoop,
-        policy: LateBound[ClaimPolicy],
         now: Callable[[], float],
         ahead_s: float = 0.0,
         is_strict: bool = False,
@@ -149,7 +147,6 @@ class ReplicatedPins(Machine[Effect]):
             table: the pins of this node.
             log: this node's replication log, which is still empty.
             loop: the loop of the member.
-            policy: chooses a backend by hash, where two nodes may pin a key independently.
             now: reads table time, in seconds.
             ahead_s: how far table time is ahead of the loop's clock.
             is_strict: whether `mode = "strict"`.
@@ -157,13 +154,14 @@ class ReplicatedPins(Machine[Effect]):
         self.buckets = table.store.buckets
         self.claims = ClaimMachine(table.name, table.store, is_strict=is_strict)
         self.history = History()
+        self.is_backend_down: LateBound[Callable[[Pin], bool]] = LateBound()
         self.replication = Replication(
             table,
             log,
             self.claims.stamps,
             on_stale=self.expire,
             merge_old_record=self._merge_replaced,
-            is_backend_down=lambda pin: policy.get().is_down(pin.pool, pin.backend),
+            is_backend_down=lambda pin: self.is_backend_down.get()(pin),
         )
         self.is_member_synced: LateBound[Callable[[NodeName], bool]] = LateBound()
         self.pull_server = PullServer(table, log, self.claims.stamps)
@@ -177,7 +175,6 @@ class ReplicatedPins(Machine[Effect]):
         self._name = table.name
         self._store = table.store
         self._streams = table.streams
-        self._policy = policy
         self._now = now
         self.counters = table.counters
         self.lane = loop.add(self, ahead_s=ahead_s)
@@ -207,7 +204,7 @@ class ReplicatedPins(Machine[Effect]):
     def claim_soon(self, proposal: Proposal, on_done: Callable[[Pin], None]) -> None:
         """Ask the cluster to agree on a pin; `on_done` gets that pin at the end of a round."""
         now = self._now()
-        proposal = self._adjust_proposal(proposal, now)
+        proposal = self._adapt_to_quota(proposal)
         self._last_token += 1
         # Of several claims that move one key at the same time, only the first reports the move.
         if proposal.is_failover and proposal.key not in self._moving_keys:
@@ -221,19 +218,8 @@ class ReplicatedPins(Machine[Effect]):
         self._effects += self.claims.receive(ClaimStarted(self._last_token, proposal), now)
         self.wake()
 
-    def _adjust_proposal(self, proposal: Proposal, now: float) -> Proposal:
-        """Return `proposal`, adapted to tombstones, unreachable peers and a shortage of space."""
-        # `by_hash` says whether hashing the key may replace the proposed backend. With this value,
-        # it may only if the key has a tombstone, the record of a deleted pin.
-        if proposal.by_hash == ANY_IF_UNPINNED:
-            # A client must not undo `meshlb unpin`, for example with the old proxy's cookie.
-            known = self._store.get(proposal.key)
-            if known is not None and known.is_tombstone:
-                proposal = replace(proposal, backend=self._policy.get().choose_by_hash(proposal))
-        elif proposal.by_hash and self.claims.may_decide_alone(proposal.key, now):
-            # Another node may pin this key independently; by hashing, both choose the same backend.
-            proposal = self.with_hashed_backend(proposal)
-
+    def _adapt_to_quota(self, proposal: Proposal) -> Proposal:
+        """Return `proposal`, adapted to a shortage of space."""
         # The worker that claims cannot see the pins beyond the disk's quota, and sees none at all
         # while the store cannot be written.
         quota = self._store.quota
@@ -244,27 +230,6 @@ class ReplicatedPins(Machine[Effect]):
         if proposal.is_unproven and quota.is_half_full and self._store.get(proposal.key) is None:
             proposal = replace(proposal, ttl_s=min(proposal.ttl_s, TRIAL_S))
         return proposal
-
-    def with_hashed_backend(self, proposal: Proposal) -> Proposal:
-        """Return the proposal with its backend chosen by hash, so that isolated nodes agree.
-
-        That has to be done before the claim is sent, not when it times out: a slow primary may
-        still accept the backend that was proposed first.
-        """
-        hashed_choice = proposal.by_hash
-        if hashed_choice == ANY_BACKEND:
-            return replace(proposal, backend=self._policy.get().choose_by_hash(proposal))
-
-        # Otherwise this proposal chooses between the pools of a weighted split, and `hashed_choice`
-        # stands for such a pool. For a new session, the pin that records the choice belongs to the
-        # chosen pool. For a session that moves, it stays in the old pool; see
-        # `meshlb.core.affinity.split`.
-        is_new_session = pool_named_by(proposal.backend) == proposal.pool
-        return replace(
-            proposal,
-            backend=hashed_choice,
-            pool=pool_named_by(hashed_choice) if is_new_session else proposal.pool,
-        )
 
     def _use_pins_in_memory(self, proposal: Proposal) -> Proposal:
         """Take account of the pins that are only in memory, where worker processes cannot see them.

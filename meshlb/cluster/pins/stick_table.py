@@ -21,7 +21,7 @@ from functools import partial
 
 import trio
 
-from meshlb.cluster.pins.interfaces import ClaimPolicy, OnClaimed
+from meshlb.cluster.pins.interfaces import OnClaimed
 from meshlb.cluster.pins.replicated_pins import ReplicatedPins
 from meshlb.core.membership.membership import Membership
 from meshlb.core.pins.pin import (
@@ -33,22 +33,19 @@ from meshlb.core.pins.pin import (
     touch_interval_s,
 )
 from meshlb.errors import NoQuorumError
-from meshlb.hooks import LateBound
 from meshlb.model import KeySource, SessionKey
 from meshlb.net.callbacks import answer_of
-from meshlb.net.containment import Contained
 from meshlb.wire.messages import Rank
 
 
 class MemberTable:
-    """Implements `meshlb.core.affinity.pins.table.StickTable` in the node's main process."""
+    """A `StickTable` that claims each proposal as it is; `NodeTable` stands in front of it."""
 
     def __init__(
         self,
         pins: ReplicatedPins,
         clock: TableClock,
         membership: Membership,
-        policy: LateBound[ClaimPolicy],
         *,
         is_strict: bool = False,
     ) -> None:
@@ -59,7 +56,6 @@ class MemberTable:
         """Counters that grow when a pin is replaced, so that a cache can tell that it is stale."""
         self.is_strict = is_strict
         self._membership = membership
-        self._policy = policy
 
     def look_up(self, key: SessionKey, now: float) -> Pin | None:
         """Return the pin of `key` in the local replica that is live at `now`."""
@@ -70,16 +66,10 @@ class MemberTable:
 
     def claim_soon(self, proposal: Proposal, on_done: OnClaimed) -> None:
         """Agree with the cluster on a pin for the proposal's key; `on_done` gets the outcome."""
-        if proposal.is_shared:
-            self._policy.get().claim_shared(proposal, on_done)
-        elif proposal.backend == INQUIRY_BACKEND:
+        if proposal.backend == INQUIRY_BACKEND:
             self._answer_inquiry(proposal, on_done)
-        elif proposal.is_failover and self.look_up(proposal.key, self._now()) is not None:
-            # Before a live session is moved, find out whether other nodes still reach its backend.
-            on_checked = partial(self._on_move_checked, proposal, on_done)
-            self._policy.get().check_move(proposal.pool, proposal.moved_from, on_checked)
         else:
-            self._policy.get().claim_balanced(proposal, on_done)
+            self._claim_unless_refused(proposal, on_done)
 
     def _answer_inquiry(self, inquiry: Proposal, on_done: OnClaimed) -> None:
         """Look up a pin for the caller, without creating one if there is none.
@@ -99,29 +89,12 @@ class MemberTable:
         if (pin := find_pin()) is not None:
             on_done(pin)
         else:
-            self.claim_as_proposed(
+            self._claim_unless_refused(
                 inquiry, lambda dummy_result: on_done(find_pin() or dummy_result)
             )
 
-    def _on_move_checked(self, proposal: Proposal, on_done: OnClaimed, may_move: bool) -> None:
-        """Go on with a failover, once `check_move` has said whether the session may move.
-
-        If it may not, and is still pinned to that backend, answer with the existing pin; in strict
-        mode, refuse instead.
-        """
-        pin = None if may_move else self.look_up(proposal.key, self._now())
-        if pin is None or pin.backend != proposal.moved_from:
-            self._policy.get().claim_balanced(proposal, on_done)
-        elif self.is_strict:
-            on_done(self._count_refusal("only other nodes reach the backend of this session"))
-        else:
-            on_done(pin)
-
-    def claim_as_proposed(self, proposal: Proposal, on_done: OnClaimed) -> None:
-        """Send a claim to the cluster as it is, unless strict mode refuses it."""
-        if proposal.moved_from:
-            on_done = partial(self._on_move_claimed, proposal, self._why_moving(proposal), on_done)
-
+    def _claim_unless_refused(self, proposal: Proposal, on_done: OnClaimed) -> None:
+        """Send a claim to the cluster, unless strict mode refuses it."""
         if not self.is_strict:
             self._pins.claim_soon(proposal, on_done)
         elif self._membership.ownership.quorate:
@@ -129,25 +102,7 @@ class MemberTable:
         else:
             # Without the majority, strict mode starts no session, but lets an existing one go on.
             pin = self._agreed_pin_to_continue(proposal)
-            on_done(pin or self._count_refusal("this node is in a minority of the cluster"))
-
-    def _why_moving(self, proposal: Proposal) -> str:
-        if proposal.is_failover:
-            return self._policy.get().why_leaving(proposal)
-        # Without a command, this follows a move by the proxy that meshlb is replacing.
-        operator_reasons = self._pins.history.moves.operator_reasons
-        return operator_reasons.get(proposal.key, "the old proxy has moved the session")
-
-    def _on_move_claimed(
-        self, proposal: Proposal, reason: str, on_done: OnClaimed, outcome: Pin | NoQuorumError
-    ) -> None:
-        """Record the reason if this claim has moved the session, and pass its outcome on."""
-        if isinstance(outcome, Pin):
-            with Contained("history of pins"):
-                self._pins.history.moves.note_claim(
-                    proposal, outcome, claimer=self._membership.me.name, reason=reason
-                )
-        on_done(outcome)
+            on_done(pin or self.count_refusal("this node is in a minority of the cluster"))
 
     def _agreed_pin_to_continue(self, proposal: Proposal) -> Pin | None:
         """Renew and return an agreed pin that is live or has only just expired, if there is one.
@@ -175,7 +130,7 @@ class MemberTable:
         if pin.rank is Rank.QUORATE:
             on_done(pin)
         else:
-            on_done(self._count_refusal("the cluster did not agree on a backend in time"))
+            on_done(self.count_refusal("the cluster did not agree on a backend in time"))
 
     def create_unclaimed(self, proposal: Proposal, *, epoch: int | None = None) -> Pin:
         """Pin a key that no other node can be claiming, and replicate the pin.
@@ -197,7 +152,8 @@ class MemberTable:
         known = self._replica.stored(key)
         return known is not None and known.prevails_over_epoch(epoch, self._now())
 
-    def _count_refusal(self, reason: str) -> NoQuorumError:
+    def count_refusal(self, reason: str) -> NoQuorumError:
+        """Count a session that strict mode refuses, and return the error for its client."""
         self._pins.counters.sessions_refused += 1
         return NoQuorumError(reason)
 

@@ -24,7 +24,7 @@ no backend if this pool may not move the key; see `BackendChooser.redispatch`,
 from meshlb.core.affinity.cookies.cookie import LbCookie
 from meshlb.core.affinity.keys.session_key import KeyRule
 from meshlb.core.affinity.pins.version_pins import pool_named_by
-from meshlb.core.pins.pin import ANY_BACKEND, MS_PER_S, NO_BACKEND, Pin, Proposal
+from meshlb.core.pins.pin import MS_PER_S, NO_BACKEND, Choice, Pin, Proposal
 from meshlb.core.upstream.balancing import Routable
 from meshlb.model import BackendName, PoolName, SessionKey
 from meshlb.records import dataclass
@@ -146,8 +146,8 @@ def propose_pin(
         moved_from,
         epoch,
         is_unproven,
-        by_hash=ANY_BACKEND if may_use_any_backend else NO_BACKEND,
         is_shared=rule.is_shared,
+        choice=Choice.ANY if may_use_any_backend else Choice.FIXED,
     )
 
 

@@ -35,7 +35,7 @@ from meshlb.core.affinity.decision import pinned_at
 from meshlb.core.affinity.pins.table import StickTable
 from meshlb.core.affinity.pins.version_pins import first_version_pin, pool_named_by, version_name
 from meshlb.core.affinity.sessions import FoundSession, has_expired
-from meshlb.core.pins.pin import NO_BACKEND, Pin, Proposal
+from meshlb.core.pins.pin import NO_BACKEND, Choice, Pin, Proposal
 from meshlb.core.protocols.http.request import RequestHead
 from meshlb.core.upstream.balancing import FindOffset, no_offset, score
 from meshlb.model import BACKUP_WEIGHT, BackendName, KeySource, PoolName, SessionKey
@@ -491,6 +491,7 @@ class Split[V: SplitPool]:
             session.backend,
             session.epoch,
             by_hash=by_hash,
+            choice=Choice.ANY if by_hash else Choice.FIXED,
             # The move of a room may be refused, but not if an operator has ordered it.
             is_shared=rule.is_shared and not self.loses_sessions(pool),
         )

@@ -44,15 +44,6 @@ from meshlb.wire.messages import Claim, PinRecord, Rank
 NO_BACKEND = BackendName("")
 """The backend of a tombstone, and the value of a `Proposal` field that names no backend."""
 
-ANY_BACKEND = BackendName("@any")
-"""A marker in `Proposal.by_hash`: any backend of the pool would do as well as the proposed one."""
-
-ANY_IF_UNPINNED = BackendName("@unpinned")
-"""A marker in `Proposal.by_hash`: the proposed backend is fixed, for example by a rebalance or by
-the proxy that meshlb replaces. The node chooses another backend only if the key has a tombstone, so
-that a client cannot undo `meshlb unpin`, as with the old proxy's cookie.
-"""
-
 INQUIRY_BACKEND = BackendName("@inquired")
 """The dummy backend of the short-lived pin that is claimed under an `inquiry_key`. Listings and
 counts of pins leave such a pin out.
@@ -113,6 +104,19 @@ class Pin:
         return self.expires_at > now and self.epoch >= epoch
 
 
+class Choice(enum.StrEnum):
+    """Whether the node may claim another backend than a proposal names."""
+
+    FIXED = "fixed"
+    ANY = "any"
+    """Any backend of the pool, or any pool of the split, would do as well."""
+    FIXED_UNLESS_UNPINNED = "fixed-unless-unpinned"
+    """The backend is fixed, for example by a rebalance or by the proxy that meshlb replaces. The
+    node chooses another one only if the key has a tombstone, so that a client cannot undo `meshlb
+    unpin`, as with the old proxy's cookie.
+    """
+
+
 @dataclass(frozen=True, slots=True)
 class Proposal:
     """The pin that a node would make for a key if nobody has pinned the key yet."""
@@ -142,19 +146,17 @@ class Proposal:
     The main process checks them, because it may have a pin that a worker process cannot read.
     """
     by_hash: BackendName = NO_BACKEND
-    """The backend, or the pool of a split, that hashing the key gives; empty if `backend` is fixed.
-
-    It replaces `backend` if the node may have to decide without the cluster, so that isolated nodes
-    choose alike. `ANY_BACKEND` leaves the hashing to the main process, which seldom needs the
-    result. See also `ANY_IF_UNPINNED`.
+    """The pool that hashing the key gives, if this proposal is a free choice between the pools of
+    a split. It replaces `backend` if the node may have to decide without the cluster.
     """
     is_shared: bool = False
     """Whether many clients share the key, and must all stay at one backend."""
+    choice: Choice = Choice.FIXED
 
     @property
     def is_failover(self) -> bool:
         """Whether the key leaves an unusable backend, rather than follows a move made elsewhere."""
-        return bool(self.moved_from) and self.by_hash != ANY_IF_UNPINNED
+        return bool(self.moved_from) and self.choice is not Choice.FIXED_UNLESS_UNPINNED
 
     def has_found_issued_id(self, pin: Pin) -> bool:
         """Return whether this proposal only asks about a session id, and `pin` is that id's pin.

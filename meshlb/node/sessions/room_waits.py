@@ -20,7 +20,7 @@ import trio
 from meshlb.cluster.pins.interfaces import OnClaimed
 from meshlb.core.affinity.pins.version_pins import pool_named_by
 from meshlb.core.affinity.room_gate import Departure
-from meshlb.core.pins.pin import MS_PER_S, Pin, Proposal
+from meshlb.core.pins.pin import MS_PER_S, Choice, Pin, Proposal
 from meshlb.errors import NoQuorumError
 from meshlb.model import Address, BackendName, KeySource, SessionKey
 from meshlb.net.containment import call_each, run_once
@@ -111,7 +111,7 @@ class RoomWaits:
         """Claim a room's pin, and call `on_done` once the room may open."""
         # A claim that neither moves the room nor has a free choice of backend only asks whether the
         # wait is over. If the pin is known here, the cluster need not be asked.
-        is_only_checking = not (proposal.moved_from or proposal.by_hash)
+        is_only_checking = not proposal.moved_from and proposal.choice is Choice.FIXED
         if self._plane.are_rooms_fenced:
             on_done(NoQuorumError("this node is cut off, and the others may move its rooms"))
         elif is_only_checking and (pin := self._renewed_pin(proposal)) is not None:

@@ -1,8 +1,9 @@
-"""Balances by cluster-wide counts: `least-sessions`, and `least-connections` for shared keys.
+"""Has the last word on the backend that a claim proposes: by cluster-wide counts, or by hash.
 
 A claim asks the cluster to pin a new session, and proposes a backend for it. Only the node's main
 process has the session counts and sees the claims of all workers, so it replaces the proposed
-backend with the least loaded one.
+backend with the least loaded one: for `least-sessions`, and for shared keys with
+`least-connections`.
 
 It cannot see the claims that other nodes have under way, so in a burst every node would choose the
 same backend. Therefore claims are sent in waves: each wave takes a part of the waiting claims, and
@@ -20,6 +21,7 @@ A shared key (`Proposal.is_shared`) is a session key that many clients use, such
 
 import math
 from collections import Counter, deque
+from collections.abc import Callable
 from dataclasses import field, replace
 from functools import partial
 from typing import Final
@@ -27,7 +29,8 @@ from typing import Final
 from meshlb.cluster.asking import unreachable_nodes
 from meshlb.cluster.mesh import Mesh
 from meshlb.cluster.pins.interfaces import OnClaimed
-from meshlb.core.pins.pin import ANY_BACKEND, ANY_IF_UNPINNED, NO_BACKEND, Pin, Proposal
+from meshlb.core.affinity.pins.version_pins import pool_named_by
+from meshlb.core.pins.pin import Choice, Pin, Proposal
 from meshlb.core.upstream.balancing import least_loaded
 from meshlb.errors import NoQuorumError
 from meshlb.model import BackendName, PoolName, SessionKey
@@ -87,11 +90,17 @@ async def publish_pin_counts(plane: DataPlane, store: LmdbPins) -> None:
 
 
 class SessionBalancer:
-    """Carries out `least-sessions`, and `least-connections` for shared keys."""
+    """Chooses the backend of each claim whose choice is free, and passes the claim to `send`."""
 
     def __init__(
-        self, mesh: Mesh, plane: DataPlane, store: LmdbPins, peer_health: PeerHealthChecks
+        self,
+        mesh: Mesh,
+        plane: DataPlane,
+        store: LmdbPins,
+        peer_health: PeerHealthChecks,
+        send: Callable[[Proposal, OnClaimed], None],
     ) -> None:
+        self._send_to_cluster = send
         self._mesh = mesh
         self._plane = plane
         self._store = store
@@ -108,10 +117,9 @@ class SessionBalancer:
     def claim(self, proposal: Proposal, on_done: OnClaimed) -> None:
         """Claim a pin; choose the least loaded backend if the pool balances that way."""
         if self._misses_members and self._must_hash(proposal):
-            # With `NO_BACKEND`, nothing replaces the backend that is chosen here.
-            proposal = replace(self._mesh.pins.with_hashed_backend(proposal), by_hash=NO_BACKEND)
-        # `ANY_BACKEND` marks a claim for which any backend of the pool would do.
-        pool = self._plane.pools.get(proposal.pool) if proposal.by_hash == ANY_BACKEND else None
+            proposal = replace(self.with_hashed_backend(proposal), choice=Choice.FIXED)
+        takes_any_backend = proposal.choice is Choice.ANY and not proposal.by_hash
+        pool = self._plane.pools.get(proposal.pool) if takes_any_backend else None
         if pool is not None and (
             pool.settings.balance == "least-sessions"
             or (proposal.is_shared and pool.chooser.balancer.follows_load)
@@ -121,29 +129,61 @@ class SessionBalancer:
                 burst.waiting.append((proposal, on_done))
                 self._send_waves(proposal.pool, burst)
             else:
-                self._send(proposal, on_done)
+                self._send_balanced(proposal, on_done)
         elif proposal.is_shared:
-            self._send(proposal, on_done)
+            self._send_balanced(proposal, on_done)
         else:
-            self._mesh.table.claim_as_proposed(proposal, on_done)
+            self._send(proposal, on_done)
 
     def _must_hash(self, proposal: Proposal) -> bool:
         """Return whether the choice is free, and another side of a partition may make it too."""
         return (
-            proposal.by_hash not in (NO_BACKEND, ANY_IF_UNPINNED)
+            proposal.choice is Choice.ANY
             and not self._mesh.table.is_strict  # In strict mode, only one side makes pins.
             and self._peer_health.may_be_partitioned()
         )
 
-    def _send(self, proposal: Proposal, on_done: OnClaimed) -> None:
-        """Send a claim to the cluster."""
-        # A minority normally chooses the backend by hash, so that both sides of a partition choose
-        # alike. If no missing member may be serving, the proposed backend stays.
-        if proposal.by_hash == ANY_BACKEND and not (
-            self._mesh.is_quorate or self._peer_health.may_be_partitioned()
+    def with_hashed_backend(self, proposal: Proposal) -> Proposal:
+        """Return the proposal with its backend chosen by hash, so that isolated nodes agree.
+
+        That has to be done before the claim is sent, not when it times out: a slow primary may
+        still accept the backend that was proposed first.
+        """
+        if not proposal.by_hash:
+            return replace(proposal, backend=self._plane.choose_by_hash(proposal))
+
+        # This proposal chooses between the pools of a weighted split. For a new session, the pin
+        # that records the choice belongs to the chosen pool. For a session that moves, it stays in
+        # the old pool; see `meshlb.core.affinity.split`.
+        is_new_session = pool_named_by(proposal.backend) == proposal.pool
+        return replace(
+            proposal,
+            backend=proposal.by_hash,
+            pool=pool_named_by(proposal.by_hash) if is_new_session else proposal.pool,
+        )
+
+    def _send_balanced(self, proposal: Proposal, on_done: OnClaimed) -> None:
+        """Send a claim like `_send`, but hash in a minority only if another side may be serving."""
+        if (
+            proposal.choice is Choice.ANY
+            and not proposal.by_hash
+            and not (self._mesh.is_quorate or self._peer_health.may_be_partitioned())
         ):
-            proposal = replace(proposal, by_hash=NO_BACKEND)
-        self._mesh.table.claim_as_proposed(proposal, on_done)
+            proposal = replace(proposal, choice=Choice.FIXED)
+        self._send(proposal, on_done)
+
+    def _send(self, proposal: Proposal, on_done: OnClaimed) -> None:
+        """Send a claim to the cluster; hash its key if another node may pin it independently."""
+        mesh = self._mesh
+        if proposal.choice is Choice.FIXED_UNLESS_UNPINNED:
+            known = self._store.get(proposal.key)
+            if known is not None and known.is_tombstone:
+                proposal = self.with_hashed_backend(proposal)
+        elif proposal.choice is Choice.ANY and mesh.pins.claims.may_decide_alone(
+            proposal.key, mesh.clock.now()
+        ):
+            proposal = self.with_hashed_backend(proposal)
+        self._send_to_cluster(proposal, on_done)
 
     def _send_waves(self, pool: PoolName, burst: _Burst) -> None:
         """Send the next wave of `burst` unless one is under way; forget a burst that has ended."""
@@ -166,7 +206,7 @@ class SessionBalancer:
             burst.in_flight = wave_size + 1
             for proposal, on_done in wave:
                 balanced = replace(proposal, backend=chosen.get(proposal.key, proposal.backend))
-                self._send(balanced, partial(self._on_claim_done, pool, burst, on_done))
+                self._send_balanced(balanced, partial(self._on_claim_done, pool, burst, on_done))
             burst.in_flight -= 1
         if not burst.in_flight:
             del self._bursts[pool]

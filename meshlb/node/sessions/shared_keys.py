@@ -8,8 +8,8 @@ where the other side of a partition would send it too.
 This only changes which backend a node proposes when it claims the room's pin. It plays no part in
 how the cluster agrees on the pin.
 
-In a `Proposal`, `moved_from` is the backend that the room is to leave, if any. `by_hash` says
-whether the proposed backend may be replaced, for example `ANY_BACKEND` if any would do.
+In a `Proposal`, `moved_from` is the backend that the room is to leave, if any. `choice` says
+whether the proposed backend may be replaced.
 
 Spec: protocol/spec/pins.md, "Shared keys".
 """
@@ -22,9 +22,7 @@ from meshlb.cluster.mesh import Mesh
 from meshlb.cluster.pins.interfaces import OnClaimed
 from meshlb.core.affinity.pins.version_pins import pool_named_by, version_name
 from meshlb.core.pins.pin import (
-    ANY_BACKEND,
-    ANY_IF_UNPINNED,
-    NO_BACKEND,
+    Choice,
     ClaimOutcome,
     Pin,
     Proposal,
@@ -91,7 +89,7 @@ class SharedKeys:
         """Send the claim; first make a roll call if a partition could split the room."""
         if self._mesh.table.is_strict:  # In strict mode, only one side of a partition makes pins.
             self._balancer.claim(proposal, on_done)
-        elif proposal.by_hash in (NO_BACKEND, ANY_IF_UNPINNED):  # The backend is already fixed.
+        elif proposal.choice is not Choice.ANY:
             self._propose(proposal, on_done, is_complete=True)
         else:
             self._peer_health.check_roll_call(partial(self._propose, proposal, on_done))
@@ -101,8 +99,7 @@ class SharedKeys:
         mesh = self._mesh
         stored_pin = self._stored_pin(proposal.key)
         if not is_complete:
-            # With `NO_BACKEND`, nothing replaces the backend that is chosen here.
-            proposal = replace(self._partition_safe_proposal(proposal), by_hash=NO_BACKEND)
+            proposal = replace(self._partition_safe_proposal(proposal), choice=Choice.FIXED)
         if (
             not mesh.is_quorate
             and stored_pin is not None
@@ -136,7 +133,7 @@ class SharedKeys:
         """
         pool = self._plane.pools.get(proposal.pool)
         last_pin = self._stored_pin(proposal.key)
-        is_new_room = proposal.by_hash == ANY_BACKEND and not proposal.moved_from
+        is_new_room = not (proposal.by_hash or proposal.moved_from)
         if (
             is_new_room
             and pool is not None
@@ -150,4 +147,4 @@ class SharedKeys:
         for pin in map(self._stored_pin, proposal.session_keys):
             if pin is not None and pin.backend and not pool_named_by(pin.backend):
                 return replace(proposal, pool=pin.pool, backend=version_name(pin.pool))
-        return self._mesh.pins.with_hashed_backend(proposal)
+        return self._balancer.with_hashed_backend(proposal)

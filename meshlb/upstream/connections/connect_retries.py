@@ -25,7 +25,7 @@ from meshlb.bounded import keep_newest
 from meshlb.core.affinity.balancer import Balancer
 from meshlb.core.affinity.decision import Decision
 from meshlb.core.affinity.pins.lockout import is_just_made
-from meshlb.core.pins.pin import ANY_BACKEND, MS_PER_S, Pin
+from meshlb.core.pins.pin import MS_PER_S, Choice, Pin
 from meshlb.errors import UpstreamError
 from meshlb.model import SessionKey
 from meshlb.outcomes import Reason
@@ -87,7 +87,7 @@ class NewSessions:
         # A proposal that insists on its backend knows of a session there, as from an old proxy.
         if (
             proposal is not None
-            and proposal.by_hash == ANY_BACKEND
+            and proposal.choice is Choice.ANY
             and not proposal.is_shared
             and is_just_made(pin, table_now)
             and (

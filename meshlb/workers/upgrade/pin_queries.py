@@ -6,13 +6,13 @@ stick table) and to claim them (have the cluster agree on a proposal). These lis
 
     query      [number, verb, key, proposal or nil, epoch or nil]
     proposal   [pool, backend, rule, ttl_s, max_age_s or nil, moved_from, moved_from_epoch,
-                by_hash, is_shared]
+                choice, is_shared]
     answer     [number, a pin, or the reason of a refusal, or nil]
     pin        [pool, backend, rule, epoch, rank, stamp_ms, claimer, expires_at, ends_at]
 
-`moved_from` is the backend that the session is to leave, and `by_hash` the one that hashing its key
-gives, or a marker such as `ANY_BACKEND`. `is_shared` marks a key that many clients share. An epoch
-counts how often a key was pinned again, and a rank says who has agreed on the pin.
+`moved_from` is the backend that the session is to leave, and `choice` a word of `_CHOICE_WORDS`, or
+the `by_hash` of a split. `is_shared` marks a key that many clients share. An epoch counts how often
+a key was pinned again, and a rank says who has agreed on the pin.
 
 `expires_at` and `ends_at` are by the stick table's clock, which is nearly the same in all processes
 of a machine.
@@ -20,9 +20,9 @@ of a machine.
 
 from collections.abc import Collection, Mapping, Sequence
 from functools import partial
-from typing import Any
+from typing import Any, Final
 
-from meshlb.core.pins.pin import NO_BACKEND, Pin, Proposal
+from meshlb.core.pins.pin import NO_BACKEND, Choice, Pin, Proposal
 from meshlb.errors import NoQuorumError
 from meshlb.model import KeySource, SessionKey
 from meshlb.net.callbacks import await_callbacks
@@ -34,6 +34,13 @@ from meshlb.proxy.context.pins_during_upgrade import (
 )
 from meshlb.wire.messages import Rank
 
+_CHOICE_WORDS: Final = {
+    Choice.FIXED: "",
+    Choice.ANY: "@any",
+    Choice.FIXED_UNLESS_UNPINNED: "@unpinned",
+}
+_CHOICES: Final = {word: choice for choice, word in _CHOICE_WORDS.items()}
+
 
 def pack_queries(queries: Mapping[int, PinQuery]) -> list[list[Any]]:
     """Pack queries, which are keyed by their numbers, for a message."""
@@ -44,9 +51,11 @@ def pack_queries(queries: Mapping[int, PinQuery]) -> list[list[Any]]:
 
 
 def _pack_proposal(proposal: Proposal) -> list[Any]:
+    is_split_choice = proposal.by_hash and proposal.choice is Choice.ANY
+    choice = proposal.by_hash if is_split_choice else _CHOICE_WORDS[proposal.choice]
     return [
         *(proposal.pool, proposal.backend, proposal.by.value, proposal.ttl_s, proposal.max_age_s),
-        *(proposal.moved_from, proposal.moved_from_epoch, proposal.by_hash, proposal.is_shared),
+        *(proposal.moved_from, proposal.moved_from_epoch, choice, proposal.is_shared),
     ]
 
 
@@ -60,12 +69,8 @@ def unpack_queries(packed: Sequence[Sequence[Any]]) -> dict[int, PinQuery]:
 
 
 def _unpack_proposal(key: SessionKey, packed: Sequence[Any]) -> Proposal:
-    # `NO_BACKEND` is appended as the default for a missing `by_hash`. It is empty, so it also reads
-    # as False in the position of a missing `is_shared`.
-    pool, backend, key_source, ttl_s, max_age_s, moved_from, epoch, by_hash, *optional_fields = (
-        *packed,
-        NO_BACKEND,
-    )
+    # Fields that a later release may add are ignored.
+    pool, backend, key_source, ttl_s, max_age_s, moved_from, epoch, choice, is_shared, *_ = packed
     return Proposal(
         key,
         pool,
@@ -75,8 +80,9 @@ def _unpack_proposal(key: SessionKey, packed: Sequence[Any]) -> Proposal:
         max_age_s,
         moved_from,
         epoch,
-        by_hash=by_hash,
-        is_shared=any(optional_fields[:1]),
+        by_hash=NO_BACKEND if choice in _CHOICES else choice,
+        is_shared=is_shared,
+        choice=_CHOICES.get(choice, Choice.ANY),
     )
 
 

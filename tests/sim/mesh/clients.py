@@ -5,7 +5,7 @@ when nodes notice, and the requests that wait. Must not know: what must hold of 
 """
 
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from random import Random
 from types import SimpleNamespace
 from typing import Any, Protocol
@@ -14,7 +14,7 @@ from meshlb.core.affinity.backend_chooser import BackendChooser
 from meshlb.core.affinity.cookies.cookie import CookieSealer
 from meshlb.core.affinity.decision import Decision
 from meshlb.core.affinity.keys.session_key import KeyRule
-from meshlb.core.pins.pin import Pin
+from meshlb.core.pins.pin import Choice, Pin, Proposal
 from meshlb.model import (
     BackendName,
     BackendState,
@@ -111,7 +111,15 @@ class Proxy:
                 KeyRule(StickyBy.COOKIE, COOKIE, ttl_s),
             )
         )
-        process.claim_policy.choose_by_hash = self.by_address.balancer.choose_by_hash
+
+    def claim(self, proposal: Proposal, answered: Callable[[Pin], None]) -> None:
+        """Claim a pin, with the backend that `SessionBalancer` would propose."""
+        process = self.process
+        if proposal.choice is Choice.ANY and process.pins.claims.may_decide_alone(
+            proposal.key, process.table_now()
+        ):
+            proposal = replace(proposal, backend=self.by_address.balancer.choose_by_hash(proposal))
+        process.claim(proposal, answered)
 
     def _override(self, override: BackendOverride) -> None:
         self.backends[override.backend].override = override.state
@@ -293,7 +301,7 @@ class Clients:
             self._notes.answered(ticket, pin)
             then(pin)
 
-        proxy.process.claim(proposal, answered)
+        proxy.claim(proposal, answered)
 
     def _unpin(self, proxy: Proxy, number: int) -> None:
         key = self.key_of(number)

@@ -15,7 +15,7 @@ from typing import Protocol
 from meshlb.cluster.dispatcher import Dispatcher
 from meshlb.cluster.membership.seeds import JoinAttempts, Seeds
 from meshlb.cluster.mesh import UPKEEP_S
-from meshlb.cluster.pins.interfaces import ClaimPolicy, LocalTable
+from meshlb.cluster.pins.interfaces import LocalTable
 from meshlb.cluster.pins.last_contact import ContactRecorder
 from meshlb.cluster.pins.majority_streak import PAUSE_S_MAX
 from meshlb.cluster.pins.replicated_pins import ReplicatedPins
@@ -30,7 +30,6 @@ from meshlb.core.membership.timings import Timings
 from meshlb.core.pins.log import ReplicationLog
 from meshlb.core.pins.pin import Pin, Proposal
 from meshlb.counters import MeshCounters
-from meshlb.hooks import LateBound
 from meshlb.model import CLUSTER_SECRET_BYTES, Address, BootId, NodeName, SessionKey
 from meshlb.wire.handshake import Identity
 from meshlb.wire.messages import BackendOverride, Message
@@ -38,7 +37,6 @@ from meshlb.wire.versions import OUR_VERSIONS, Versions
 from tests.fakes.collaborators import (
     GIVES_UP_DUTIES,
     NO_CONSENSUS,
-    AsProposed,
     Serving,
     bare_keys,
     bare_overrides,
@@ -158,11 +156,9 @@ class Process:
         is_coded: bool,
     ) -> None:
         self.log = ReplicationLog(self.me.boot_id)
-        policy: LateBound[ClaimPolicy] = LateBound()
         self.pins = ReplicatedPins(
             LocalTable(self.name, self.store, self.streams, self.counters),
             log=self.log,
-            policy=policy,
             loop=self.loop,
             now=self.table_now,
             ahead_s=self._table_ahead_s,
@@ -186,9 +182,8 @@ class Process:
         )
         self.membership.process = self
         self.membership.ties.serving.bind(Serving())
-        self.table = MemberTable(self.pins, _TableClock(self), self.membership, policy)  # type: ignore[arg-type]  # alike
-        self.claim_policy = AsProposed(self.table)
-        policy.bind(self.claim_policy)
+        self.table = MemberTable(self.pins, _TableClock(self), self.membership)  # type: ignore[arg-type]  # alike
+        self.pins.is_backend_down.bind(lambda pin: False)
         self.dispatcher = Dispatcher(
             self.me,
             membership=self.membership,

@@ -17,11 +17,9 @@ from meshlb.core.membership.events import ViewChanged
 from meshlb.core.pins.log import ReplicationLog
 from meshlb.core.pins.pin import Pin
 from meshlb.counters import MeshCounters
-from meshlb.hooks import LateBound
 from meshlb.model import BootId, KeySource, NodeName, SessionKey
 from meshlb.net.reactor import Reactor
 from meshlb.wire.messages import Claim, Delta, DeltaAck, Message, Rank, Replicate, ViewMarker
-from tests.fakes.collaborators import AsProposed
 from tests.fakes.pins import DictStore
 from tests.fakes.swim import membership
 from tests.runtime.cluster.kit import key_of, proposal
@@ -39,17 +37,14 @@ class World(DictStore):
         self.clock = TableClock()
         self.reactor = Reactor()
         self.loop = RealTimeLoop(self.reactor)
-        policy = LateBound()
         self.pins = ReplicatedPins(
             LocalTable(ME, self, self, MeshCounters()),
             log=ReplicationLog(BootId(1)),
             loop=self.loop,
-            policy=policy,
             now=self.clock.now,
             ahead_s=self.clock.ahead_s,
         )
-        self.table = MemberTable(self.pins, self.clock, membership(), policy)
-        policy.bind(AsProposed(self.table))
+        self.table = MemberTable(self.pins, self.clock, membership())
 
     def put(self, key: SessionKey, pin: Pin) -> None:
         super().put(key, pin)

@@ -24,7 +24,7 @@ from meshlb.core.affinity.keys.session_key import KeyRule
 from meshlb.core.affinity.migration.old_proxy import OldCookie, OldHash
 from meshlb.core.affinity.pins.table import StickTable
 from meshlb.core.affinity.sessions import COOKIES_TRIED_MAX, FoundSession
-from meshlb.core.pins.pin import ANY_IF_UNPINNED, Pin
+from meshlb.core.pins.pin import Choice, Pin
 from meshlb.core.protocols.http.request import RequestHead, find_further_cookies
 from meshlb.core.upstream.balancing import Routable
 from meshlb.model import SESSION_KEY_BYTES, BackendName, PoolName, SessionKey, StickyBy
@@ -150,9 +150,11 @@ class OldProxySessions[B: Routable]:
         # because they renew their pins too rarely for that.
         is_unproven = request is not None and not request.upgrade
         proposal = propose_pin(self._pool, rule, key, backend.name, is_unproven=is_unproven)
-        # `ANY_IF_UNPINNED` lets the node choose another backend only if an operator has unpinned
+        # This `choice` lets the node choose another backend only if an operator has unpinned
         # the key. So a client cannot undo `meshlb unpin` with the old proxy's cookie.
-        return Decision(None, rule, key, proposal=replace(proposal, by_hash=ANY_IF_UNPINNED))
+        return Decision(
+            None, rule, key, proposal=replace(proposal, choice=Choice.FIXED_UNLESS_UNPINNED)
+        )
 
     def follow_move(
         self, rule: KeyRule, cookie: LbCookie, pin: Pin, request: RequestHead | None, now: float
@@ -177,7 +179,7 @@ class OldProxySessions[B: Routable]:
             epoch=pin.epoch,
         )
         # The backend is fixed, unless an operator has unpinned the key.
-        move = replace(move, by_hash=ANY_IF_UNPINNED)
+        move = replace(move, choice=Choice.FIXED_UNLESS_UNPINNED)
         return Decision(None, rule, cookie.key, proposal=move, client_cookie=cookie)
 
 

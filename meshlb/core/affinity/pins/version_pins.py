@@ -13,7 +13,7 @@ from functools import lru_cache
 from typing import Final
 
 from meshlb.core.affinity.keys.session_key import KeyRule
-from meshlb.core.pins.pin import NO_BACKEND, Pin, Proposal
+from meshlb.core.pins.pin import NO_BACKEND, Choice, Pin, Proposal
 from meshlb.model import BackendName, PoolName, SessionKey
 from meshlb.wire.limits import NAME_BYTES_MAX
 
@@ -105,4 +105,5 @@ def first_version_pin(
         session_keys=session_keys,
         by_hash=by_hash,
         is_shared=rule.is_shared,
+        choice=Choice.ANY if by_hash else Choice.FIXED,
     )

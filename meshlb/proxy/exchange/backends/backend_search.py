@@ -22,7 +22,7 @@ from meshlb.core.affinity.dispatch import (
 )
 from meshlb.core.affinity.pins.version_pins import pool_named_by
 from meshlb.core.affinity.split import Split
-from meshlb.core.pins.pin import NO_BACKEND, Proposal
+from meshlb.core.pins.pin import NO_BACKEND, Choice, Proposal
 from meshlb.core.protocols.http.request import RequestHead
 from meshlb.errors import NoQuorumError, SharedKeyError, UpstreamError
 from meshlb.model import SessionKey
@@ -281,7 +281,7 @@ async def _claim_pool(
             # An operator's override has moved a room. Its old backend still has to save the room's
             # state, so claim again as a shared key, which waits for that.
             shared_proposal = replace(
-                proposal, moved_from=NO_BACKEND, by_hash=NO_BACKEND, is_shared=True
+                proposal, moved_from=NO_BACKEND, choice=Choice.FIXED, is_shared=True
             )
             pin = await context.stick_table.claim(shared_proposal)
     except NoQuorumError as error:

@@ -42,7 +42,12 @@ async def remainder(
     pool = SimpleNamespace(name="app", rules=[rule], chooser=chooser)
     pool.pools_sharing_backend, pool.has_rooms = lambda _: [pool], False
     return await DrainCommands(
-        mesh, store, SimpleNamespace(ask=ask), lambda _: ahead_s, saving_rooms_s=lambda name: 0.0
+        mesh,
+        None,
+        store,
+        SimpleNamespace(ask=ask),
+        lambda _: ahead_s,
+        saving_rooms_s=lambda name: 0.0,
     ).remaining_use(pool, SimpleNamespace(name="s1", is_sticky=True, is_pool_maintenance=False))
 
 

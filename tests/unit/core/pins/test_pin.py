@@ -8,13 +8,13 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from meshlb.core.pins.pin import (
-    ANY_IF_UNPINNED,
     EPOCH_MAX,
     KEYS_PER_STAMP_MAX,
     LIFETIME_S_MAX,
     NEVER,
     TOMBSTONE_AGE_S_MAX,
     TOMBSTONE_GRACE_S,
+    Choice,
     Pin,
     StampClock,
     claim_from_proposal,
@@ -298,7 +298,7 @@ def test_an_expired_pin_does_not_prevail_over_a_new_one() -> None:
 
 def test_a_move_is_a_failover_unless_it_follows_another_proxy() -> None:
     assert MOVE.is_failover
-    assert not replace(MOVE, by_hash=ANY_IF_UNPINNED).is_failover
+    assert not replace(MOVE, choice=Choice.FIXED_UNLESS_UNPINNED).is_failover
     assert not a_proposal(a_key()).is_failover
 
 
