@@ -245,7 +245,8 @@ bench: $(STAMP)
 # DAYS=1, with only SEED or SEEDS: sessions over days, against a model of the promise.
 sim: $(STAMP)
 	$(BIN)/python -m tests.sim$(if $(DAYS),.days) $(if $(SEED),--seed $(SEED),--seeds $(or $(SEEDS),200)) \
-		$(if $(NODES),--nodes $(NODES)) $(if $(STEPS),--steps $(STEPS)) $(if $(ROLL),--roll $(ROLL)) $(if $(START),--start) $(if $(SICK),--sick) $(if $(WITNESS),--witness) $(if $(PARTIAL),--partial)
+		$(if $(NODES),--nodes $(NODES)) $(if $(STEPS),--steps $(STEPS)) $(if $(ROLL),--roll $(ROLL)) $(if $(START),--start) $(if $(SICK),--sick) $(if $(WITNESS),--witness) $(if $(PARTIAL),--partial) \
+		$(if $(DIRECT),--direct)
 
 # Play histories of pushes, reloads, rotations and absences: SEEDS=2000, or SEED=7 to print one.
 push-histories: $(STAMP)

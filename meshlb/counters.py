@@ -357,6 +357,8 @@ class MeshCounters:
     """How often this node has begun to compare its stick table with that of a peer."""
     keys_repaired: int = 0
     """Keys that differed in such a comparison, and were repaired."""
+    direct_pins: int = 0
+    """The new pins that this node has made without a claim."""
 
     def count_unknown(self, type_id: int) -> None:
         """Count a message of a type that only a later version defines."""

@@ -65,6 +65,7 @@ from meshlb.wire.messages import (
     BackendOverride,
     Broadcast,
     BroadcastAck,
+    Intent,
     KeyringState,
     MemberUpdate,
     Message,
@@ -517,7 +518,10 @@ class Dispatcher(LinkEvents, TieWatch):
         # sent all its pins, must not count in the next view if it came on an old link.
         if self._exchanges_pins_with(link.name):
             self._synced_peers.on_stream_opened(
-                link.name, link.peer.boot_id, am_synced=self.is_synced()
+                link.name,
+                link.peer.boot_id,
+                am_synced=self.is_synced(),
+                has_direct_pins=link.supports(Intent),
             )
             self._streak_gossip.expect(link.name)
         self._post_old_peers(self.old_peers, to=link.name)

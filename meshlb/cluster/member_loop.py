@@ -209,14 +209,15 @@ class MemberLoop(ABC):
 
     Attributes:
         now: reads the loop's clock, in monotonic seconds.
+        call_soon: calls its argument after the current batch of events.
     """
 
     def __init__(
         self, now: Callable[[], float], call_soon: Callable[[Callable[[], None]], None]
     ) -> None:
-        """Start without machines; `call_soon` calls its argument after the current event batch."""
+        """Start without machines."""
         self.now = now
-        self._call_soon = call_soon
+        self.call_soon = call_soon
         self._runners: list[MachineRunner[Any]] = []
         self._is_scheduled = False
         self._alarm_at = math.inf
@@ -239,7 +240,7 @@ class MemberLoop(ABC):
     def schedule(self) -> None:
         """Have `run_woken` called once, after the current batch of events."""
         if not self._is_scheduled:
-            self._call_soon(self.run_woken)
+            self.call_soon(self.run_woken)
             self._is_scheduled = True
 
     def expedite(self, due_at: float) -> None:

@@ -59,6 +59,7 @@ from meshlb.cluster.transport.broadcasts import (
 )
 from meshlb.cluster.transport.datagrams import DatagramPort, open_ports
 from meshlb.cluster.transport.links import Credentials, Links, LinkStreams, RefusalLog
+from meshlb.cluster.transport.quiet_links import QuietLinks
 from meshlb.cluster.values.replicated_values import ReplicatedValues
 from meshlb.core.clock.ticks import TICK_S
 from meshlb.core.consensus.events import MembersChanged
@@ -92,7 +93,7 @@ from meshlb.wire.handshake import Identity
 from meshlb.wire.messages import BEST_EFFORT_NUMBER, Broadcast, Override
 from meshlb.wire.seal import DatagramOpener, DatagramSealer, cluster_label
 from meshlb.wire.topics import Topic
-from meshlb.wire.versions import Feature, versions_to_announce
+from meshlb.wire.versions import OUR_VERSIONS, STRICT_VERSIONS, Feature, versions_to_announce
 
 BOOT_ID_BYTES: Final = 8
 
@@ -122,6 +123,7 @@ class Mesh(TombstoneKeeper):
         disk: writes the small files in `data_dir`; the node runs it once the table is in sync.
         overrides: operators' latest overrides of backend states and settings.
         value_streams: the streams to the other members, for the agreement on values.
+        quiet_links: the second streams to some members, for copies of new pins.
     """
 
     def __init__(
@@ -173,6 +175,7 @@ class Mesh(TombstoneKeeper):
         self.overrides = Overrides(name, *files, self.disk)
         self._streams = LinkStreams()
         self.value_streams = LinkStreams()
+        self.quiet_links = QuietLinks(reactor)
         self.loop = RealTimeLoop(reactor)
         is_strict = cluster is not None and cluster.is_strict
         self.pins = self._new_pins(store, last_contact, is_strict=is_strict)
@@ -206,7 +209,7 @@ class Mesh(TombstoneKeeper):
         self, store: TableStore, last_contact: float | None, *, is_strict: bool
     ) -> ReplicatedPins:
         pins = ReplicatedPins(
-            LocalTable(self.name, store, self._streams, self.counters),
+            LocalTable(self.name, store, self._streams, self.counters, self.quiet_links),
             log=ReplicationLog(self.boot_id),
             loop=self.loop,
             now=self.clock.now,
@@ -634,7 +637,7 @@ class ClusterMember:
         self._retirements = Retirements(self.membership, self.dispatcher.broadcasts, mesh.forget)
         """Forgets the voters that have left for good, and have asked for that."""
         self.links = Links(
-            Credentials(me, keyring, label),
+            Credentials(me, keyring, label, STRICT_VERSIONS if cluster.is_strict else OUR_VERSIONS),
             reactor=reactor,
             events=self.dispatcher,
             counters=counters,
@@ -643,6 +646,7 @@ class ClusterMember:
             tls=cluster.tls,
             # The machine may not have been given the cluster address yet.
             missing_address=None if can_bind(address) else address,
+            quiet_links=mesh.quiet_links,
         )
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:

@@ -52,6 +52,7 @@ from meshlb.wire.versions import (
     OUR_VERSIONS,
     REQUIRED_FEATURE,
     Dialect,
+    Feature,
     Versions,
 )
 
@@ -218,6 +219,8 @@ class SecureStream:
     """The decryptor for incoming frames."""
     trailing_data: bytes
     """The bytes that were received after the handshake; pass them to `opener`."""
+    is_quiet: bool = False
+    """Whether the peer has dialled this as a quiet stream, in addition to its usual one."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -461,6 +464,7 @@ class Responder(_Side):
     _welcome: Welcome
     """The answer to that HELLO."""
     _is_peer_proven = False
+    _is_quiet = False
 
     def receive(self, chunk: bytes) -> list[HandshakeStep]:
         """Process bytes from the peer, and return the steps that the caller has to carry out.
@@ -500,6 +504,7 @@ class Responder(_Side):
         assert secret is not None
         # The bits stay a number until the peer is proven: `enum` keeps every `Feature` for ever.
         features = int(self._versions.features & ALL_FEATURES) & hello.features
+        self._is_quiet = bool(hello.features & int(Feature.QUIET))
         self._welcome = Welcome(
             dialect.version, key_id, self._label, self.me, self._public_key, features
         )
@@ -515,4 +520,4 @@ class Responder(_Side):
         assert keys is not None
         self._has_ended = True
         stream = self._make_secure_stream(keys, keys.to_initiator, keys.to_responder)
-        return Send(pack_frame(FrameKind.ACCEPT)), stream
+        return Send(pack_frame(FrameKind.ACCEPT)), replace(stream, is_quiet=self._is_quiet)

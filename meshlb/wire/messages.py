@@ -249,6 +249,60 @@ class ViewMarker:
     view_id: int
 
 
+# Direct pins -------------------------------------------------------------------------------
+
+
+class Way(enum.IntEnum):
+    """How a member pins the new keys of one pool and source."""
+
+    NONE = 0
+    """It has had no such key lately."""
+    CLAIM = 1
+    """It claims them, and no other member may place them."""
+    ISSUE = 2
+    """It pins the ids that backends issue without a claim, and no other member may place keys."""
+    PLACE = 3
+    """It pins them at the backend of their hash without a claim, unless a member disagrees."""
+
+
+@dataclass(frozen=True, slots=True)
+class Intent:
+    """Announces how the sender pins the new keys of `pool` and `by` from now on."""
+
+    pool: PoolName
+    by: KeySource
+    way: Way
+    placement: int
+    """For PLACE, a hash of all that determines the backend of a key; otherwise 0."""
+
+
+@dataclass(frozen=True, slots=True)
+class Unlogged:
+    """Pins that the sender has made without a claim, and has not put into its log yet."""
+
+    pins: tuple[PinRecord, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class PinsAsk:
+    """Asks for a PinsAnswer, behind all pins that the receiver has made so far."""
+
+    request: int
+    is_thorough: bool
+    """Whether the answer has to wait until the receiver's open claims have ended, and its unlogged
+    pins are in its log."""
+    silent: tuple[NodeName, ...]
+    """Members that have not answered. The receiver announces the unlogged pins that it has of them.
+    """
+
+
+@dataclass(frozen=True, slots=True)
+class PinsAnswer:
+    """The answer to a PinsAsk."""
+
+    request: int
+
+
 # Replication -------------------------------------------------------------------------------
 
 
@@ -588,11 +642,15 @@ TYPE_IDS: dict[int, type] = {
     26: KeyringState,
     27: TableRun,
     28: SettingOverride,
+    29: Intent,
+    30: Unlogged,
     32: Digest,
     33: BucketHashes,
     34: BucketsDiffering,
     35: BucketKeys,
     36: BucketPins,
+    37: PinsAsk,
+    38: PinsAnswer,
     40: Broadcast,
     41: BroadcastAck,
     48: values.VotersState,
@@ -616,6 +674,9 @@ TYPE_IDS: dict[int, type] = {
 }
 """The number with which each message begins on the wire."""
 
+DirectMessage = Intent | Unlogged | PinsAsk | PinsAnswer
+"""The messages about pins that need no claim."""
+
 Message = (
     Ping
     | PingRequest
@@ -635,6 +696,7 @@ Message = (
     | PullChunk
     | TableRun
     | ViewMarker
+    | DirectMessage
     | BackendOverride
     | SettingOverride
     | KeyringState

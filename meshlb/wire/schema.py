@@ -261,11 +261,8 @@ def read(value):
                 checks.append(check)
             conversions.append(conversion)
 
-        # A default that is a named tuple becomes a plain tuple, as msgpack would have parsed it.
         defaults = tuple(
-            tuple(default) if isinstance(default, tuple) else default
-            for default in fields.values()
-            if default is not dataclasses.MISSING
+            _as_parsed(default) for default in fields.values() if default is not dataclasses.MISSING
         )
         count = skipped + len(fields)
         # These are the arguments of `completed`, which adjusts an array of another length.
@@ -516,6 +513,13 @@ def _construction_source(cls: type[Any], fields: Mapping[str, str]) -> str:
 def _identifier_for(hint: Any) -> str:
     """Return a name for the type `hint` that is unique, and valid as part of a function's name."""
     return re.sub(r"\W+", "_", str(hint)) if typing.get_args(hint) else str(hint.__name__)
+
+
+def _as_parsed(default: object) -> object:
+    """Return the default of a field as msgpack would have parsed it."""
+    if isinstance(default, enum.Enum):
+        return default.value
+    return tuple(default) if isinstance(default, tuple) else default
 
 
 def _fields_of(cls: type[Any]) -> dict[str, Any]:

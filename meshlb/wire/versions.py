@@ -21,7 +21,7 @@ from functools import cache
 from typing import Final
 
 from meshlb.records import dataclass
-from meshlb.wire.messages import TYPE_IDS, MemberUpdate, SettingOverride
+from meshlb.wire.messages import TYPE_IDS, DirectMessage, MemberUpdate, SettingOverride
 from meshlb.wire.values import AbstentionMessage, ValuesMessage
 
 VERSION_MIN: Final = 2
@@ -103,6 +103,11 @@ class Feature(enum.IntFlag):
     """This member reports on request why a session has moved."""
     BLOCKS = 1099511627776
     """This member keeps and passes on the blocks of addresses, and refuses their clients."""
+    DIRECT_PINS = 549755813888
+    """This member lets others pin new keys without a claim. A strict member does not."""
+    QUIET = 137438953472
+    """This HELLO opens a quiet stream, which carries only unlogged pins. No `Dialect` has this bit.
+    """
 
 
 TERM_SHIFT: Final = 48
@@ -149,6 +154,7 @@ ALL_FEATURES: Final = (
     | Feature.EVENTS
     | Feature.MOVES
     | Feature.BLOCKS
+    | Feature.DIRECT_PINS
 )
 
 REQUIRED_FEATURE: Final = Feature.EVENTS
@@ -160,6 +166,7 @@ NO_FEATURES: Final = Feature(0)
 FEATURE_BY_MESSAGE: Final = {
     **dict.fromkeys(typing.get_args(ValuesMessage), Feature.VALUES),
     **dict.fromkeys(typing.get_args(AbstentionMessage), Feature.ABSTENTION),
+    **dict.fromkeys(typing.get_args(DirectMessage), Feature.DIRECT_PINS),
     SettingOverride: Feature.SETTINGS,
 }
 """The feature that each optional message needs. Other messages need no feature."""
@@ -224,6 +231,12 @@ OUR_VERSIONS: Final = Versions(VERSION_MIN, VERSION_MAX, ALL_FEATURES)
 WITNESS_VERSIONS: Final = Versions(VERSION_MIN, VERSION_MAX, ALL_FEATURES | Feature.WITNESS)
 """The versions and features of a member that only votes."""
 
+STRICT_VERSIONS: Final = Versions(VERSION_MIN, VERSION_MAX, ALL_FEATURES & ~Feature.DIRECT_PINS)
+"""The versions and features of a member with `mode = "strict"`, which follows only agreed pins."""
+
+QUIET_VERSIONS: Final = Versions(VERSION_MIN, VERSION_MAX, ALL_FEATURES | Feature.QUIET)
+"""The versions and features with which a member dials a quiet stream."""
+
 
 def versions_to_announce(*, is_witness: bool, is_strict: bool) -> Versions:
     """Return the versions and features that a member of this release announces.
@@ -235,7 +248,7 @@ def versions_to_announce(*, is_witness: bool, is_strict: bool) -> Versions:
     if is_witness:
         return WITNESS_VERSIONS
     if is_strict:
-        return OUR_VERSIONS
+        return STRICT_VERSIONS
     # Leave out TIES, as strict members stand aside only while all members have it.
     return Versions(VERSION_MIN, VERSION_MAX, ALL_FEATURES & ~Feature.TIES)
 

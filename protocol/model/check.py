@@ -122,6 +122,26 @@ RUNS: tuple[Run, ...] = (
     ),
     # A primary that leaves while its backup dies: README.md, "Bounds".
     *_breaks("claims", "N=4 CRASHER=1 LEAVER=0 TRIES=1 CAP=5"),
+    *_holds("direct", "N=2", "ISSUED", "OLD=0", is_small=True),
+    *_holds("direct", "", "N=2 CHANGES=2 OTHERS=2", "N=2 REQUESTS=3 CHANGES=1", "CHANGES=1"),
+    *_holds(
+        "direct", "CRASHER=2 MIRROR=1", "ISSUED CRASHER=2 MIRROR=1", "ISSUED CRASHER=2 MIRROR=0"
+    ),
+    *_breaks(
+        "direct",
+        "N=2 OPEN_CLAIMS_STAY",
+        "N=2 IGNORES_DISPUTE",
+        "N=2 CLAIMS_AT_ONCE",
+        "N=2 CHANGES=1 INTENT_FIRST",
+        "N=2 OLD=0 IGNORES_OLD",
+        is_small=True,
+    ),
+    *_breaks(
+        "direct",
+        "ONE_ASK",
+        "ISSUED CRASHER=2 MIRROR=1 MIRRORS_UNASKED",
+        "ISSUED CRASHER=2 MIRROR=0 FORGETS_BEFORE_MARKERS",
+    ),
     *_holds("start", "", is_small=True),
     *_breaks("start", "LIVE_SUFFICE IN_ANY_ORDER", "PULL_ONE", "NEVER_LOOK", is_small=True),
     *_holds("start", "IN_ANY_ORDER", "LATE"),

@@ -1,7 +1,7 @@
 """Pins, proposals and a store for tests, with everything that a test does not care about."""
 
 from bisect import bisect_right
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 
 from meshlb.cluster.pins.interfaces import IncomingCopy
 from meshlb.core.pins.digest import Buckets
@@ -92,10 +92,22 @@ class DictStore(dict[SessionKey, Pin]):
         self.contact = self
         self.names = NameNumbers()
         self.commits = 0
+        self.unlogged: dict[SessionKey, Pin] = {}
         self._listed: list[SessionKey] = []
         self._ordered: list[SessionKey] = []
 
+    def get(self, key: SessionKey) -> Pin | None:
+        return super().get(key) or self.unlogged.get(key)
+
+    def add_unlogged(self, pins: Mapping[SessionKey, Pin], frame: bytes) -> bool:
+        self.unlogged |= pins
+        return True
+
+    def borrow(self, key: SessionKey, pin: Pin) -> None:
+        self.unlogged[key] = pin
+
     def put(self, key: SessionKey, pin: Pin) -> None:
+        self.unlogged.pop(key, None)
         self.buckets.replace(key, self.get(key), pin)
         self[key] = pin
 

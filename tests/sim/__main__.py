@@ -7,6 +7,7 @@ python -m tests.sim --witness [...]                        with a host that vote
 python -m tests.sim --sick [...]                           with a slow or half-broken host
 python -m tests.sim --partial [--roll up|down] [...]       only the link between two sites fails
 python -m tests.sim --start [...]                          trouble around the start of hosts
+python -m tests.sim --direct [...]                         with sessions that need no claim
 python -m tests.sim --mutation NAME [--seeds 100]          the same with a broken core
 """
 
@@ -19,7 +20,13 @@ from tests.sim.mesh.plan import Plan, draw_plan
 from tests.sim.mesh.quiet import quiet
 from tests.sim.mesh.sites import partial_plan
 from tests.sim.mesh.trial import Result, run_plan
-from tests.sim.mesh.variants import rolling_plan, sick_plan, starting_plan, witnessed_plan
+from tests.sim.mesh.variants import (
+    direct_plan,
+    rolling_plan,
+    sick_plan,
+    starting_plan,
+    witnessed_plan,
+)
 
 
 def main() -> None:
@@ -31,6 +38,7 @@ def main() -> None:
     parser.add_argument("--partial", action="store_true")
     parser.add_argument("--sick", action="store_true")
     parser.add_argument("--start", action="store_true")
+    parser.add_argument("--direct", action="store_true")
     parser.add_argument("--witness", action="store_true")
     parser.add_argument("--mutation", choices=sorted(MUTATIONS))
     given = parser.parse_args()
@@ -38,6 +46,7 @@ def main() -> None:
 
     def plan_of(seed: int) -> Plan:
         plan = draw_plan(seed, nodes=given.nodes, steps=given.steps)
+        plan = direct_plan(plan) if given.direct else plan
         if given.partial:
             return partial_plan(plan, given.roll)
         plan = starting_plan(plan) if given.start else plan
@@ -48,6 +57,7 @@ def main() -> None:
     def run(plan: Plan) -> Result:
         result = run_plan(plan)
         seen["contradictions explained by double faults"] += len(result.explained)
+        seen["pins without a claim"] += result.direct_pins
         seen[plan.about or "drawn from the whole"] += 1
         return result
 

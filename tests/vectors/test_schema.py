@@ -43,6 +43,7 @@ from meshlb.wire.messages import (
     RunName,
     TopicName,
     Verdict,
+    Way,
 )
 from meshlb.wire.values import (
     Ballot,
@@ -95,6 +96,7 @@ ENUMS: list[type[enum.Enum]] = [
     BackendState,
     Vote,
     DelegateResult,
+    Way,
 ]
 RECORDS: list[type] = [
     *(MemberUpdate, PinRecord, Position, KeyHash, InstalledKey, KeyOverride, CookieKey),

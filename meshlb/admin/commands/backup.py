@@ -69,6 +69,7 @@ async def fetch_missed_pins(mesh: Mesh) -> list[NodeName]:
     Returns:
         The peers that may have pins which this node lacks; empty if its table is complete.
     """
+    await mesh.table.catch_up()
     peers_with_gaps = mesh.pins.replication.gaps  # This node has missed updates from these.
     # `proxies` are the members that serve clients, and the first is this node. A sick member that
     # asks the others to agree on pins without it (`has_resigned`) is sorted last, since it may use

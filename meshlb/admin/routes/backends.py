@@ -214,6 +214,7 @@ async def _override_weight(call: Call, weight: int | None) -> WeightOrder:
 async def _remaining_use(call: Call) -> RemainderView:
     """Ask all nodes what is left at a backend."""
     ignored = call.query.get("ignore", "").split(",")
+    await call.mesh.table.catch_up()
     return await call.parts.draining.remaining_use(*call.backend(), ignored=ignored)
 
 
@@ -259,6 +260,7 @@ async def _move_sessions(call: Call) -> MovedView:
     # If no other backend takes them, the sessions go to the other pools between which a route
     # splits its traffic.
     splits = call.serving.plane.route_splits.values()
+    await call.mesh.table.catch_up()
     return await call.parts.draining.move(
         *call.backend(), splits, start=start, end=end, onto=onto, streams=StreamAction(streams)
     )

@@ -67,6 +67,7 @@ async def _pins(call: Call) -> dict[Literal["pins"], Sequence[PinView]]:
         if backend is not None:
             backend_named(configured_pool, backend)  # This raises for an unknown backend.
 
+    await call.mesh.table.catch_up()
     pins: list[PinView] = []
     backend_name = None if backend is None else BackendName(backend)
     for pool_name in pools:
@@ -89,6 +90,7 @@ async def _unpin(call: Call) -> dict[Literal["unpinned"], bool]:
     The error `not_saved` means that the disk has refused the change.
     """
     pool, key = _pool_and_key(call)
+    await call.mesh.table.catch_up()
     # Note which pin is removed, so that the other nodes can confirm that theirs is gone. The epoch
     # is its version, which tells it from a later pin of the same key.
     if (pin := call.parts.pins.explain(pool, key)) is not None:
@@ -114,6 +116,7 @@ async def _explain(call: Call) -> Explanation:
     key, where its connections are.
     """
     pool, key = _pool_and_key(call)
+    await call.mesh.table.catch_up()
     explanation = call.parts.pins.explain(pool, key)
     if explanation is None:
         raise _no_pin_error(call, pool)

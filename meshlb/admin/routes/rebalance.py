@@ -136,6 +136,7 @@ async def _plan_pool_rebalance(call: Call) -> PoolBalanceView:
     """Show how many sessions have to move to spread a pool's sessions by weight."""
     cluster = call.parts.config.reloader.settings.cluster
     settings = RebalanceSettings() if cluster is None else cluster.rebalance
+    await call.mesh.table.catch_up()
     return await call.parts.pool_rebalance.plan(call.pool(), settings.rate)
 
 

@@ -451,10 +451,13 @@ class SyncedPeers:
         """When those streams closed, in table time."""
         pins.repair.on_peer_up_to_date.subscribe(self._on_peer_up_to_date)
 
-    def on_stream_opened(self, peer: NodeName, boot_id: BootId, *, am_synced: bool) -> None:
+    def on_stream_opened(
+        self, peer: NodeName, boot_id: BootId, *, am_synced: bool, has_direct_pins: bool = False
+    ) -> None:
         """Decide whether tables must be compared first on a new stream to `peer`.
 
-        `am_synced` says whether this node is in sync.
+        `am_synced` says whether this node is in sync, and `has_direct_pins` whether both have the
+        feature DIRECT_PINS.
         """
         self._awaiting_report.discard(peer)
         self._uncompared.discard(peer)
@@ -468,7 +471,9 @@ class SyncedPeers:
             self._uncompared.add(peer)
         else:
             keep_newest(self._met, peer, None, SYNCED_PEERS_MAX)
-        self._pins.on_stream_opened(peer, boot_id, has_diverged=has_diverged)
+        self._pins.on_stream_opened(
+            peer, boot_id, has_diverged=has_diverged, has_direct_pins=has_direct_pins
+        )
 
     def upkeep(self) -> None:
         """Exchange the lifetimes of pins, after the comparisons for which new pins wait."""

@@ -4,7 +4,8 @@ In a node, `meshlb.store.LmdbPins` and `meshlb.cluster.transport.links.LinkStrea
 the simulator has its own.
 """
 
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Mapping
+from dataclasses import field
 from typing import Protocol
 
 from meshlb.cluster.pins.last_contact import ContactStore
@@ -43,6 +44,61 @@ class Streams(Protocol):
         ...
 
 
+class QuietListener(Protocol):
+    """Takes what arrives on the quiet streams of peers; `DirectPins` implements this."""
+
+    def on_frames(self, peer: NodeName, frames: list[bytes]) -> None:
+        """Keep the plaintext of these frames."""
+
+    def on_quiet_stream_ended(self, peer: NodeName) -> None:
+        """Note that no more frames will come from `peer`."""
+
+
+class QuietStreams:
+    """Second connections to some peers, the mirrors, whose kernels take bytes without waking them.
+
+    This base class has no such streams, like a node without a cluster.
+
+    Attributes:
+        is_open: whether there are mirrors, and the streams to all of them are open.
+    """
+
+    is_open = False
+
+    def listen(self, listener: QuietListener) -> None:
+        """Pass what arrives to `listener`."""
+
+    def open_to(self, mirrors: Collection[NodeName]) -> None:
+        """Keep streams to exactly these peers, and dial the missing ones in the background."""
+
+    def abandon(self) -> None:
+        """Close the streams to the mirrors, one of which has stalled, and pause before dialling."""
+
+    def send(self, frame: bytes) -> None:
+        """Write to all mirrors at once. A stream that does not take the whole frame is closed."""
+
+    def position(self) -> object:
+        """Return how far the streams have been written, for `is_delivered`."""
+        return None
+
+    def is_delivered(self, position: object) -> bool:
+        """Return whether the kernels of all mirrors have acknowledged everything to `position`."""
+        return False
+
+    def read(self, peer: NodeName) -> None:
+        """Pass the listener whatever waits in the quiet stream from `peer`."""
+
+    def read_all(self) -> None:
+        """Pass the listener whatever waits in any quiet stream."""
+
+    def read_late_messages(self) -> None:
+        """Read the usual streams now, if this process has paused or fallen behind its events."""
+
+    def does_machine_answer(self, peer: NodeName) -> bool:
+        """Return whether the kernel of `peer` acknowledges what is sent on its usual stream."""
+        return False
+
+
 class IncomingCopy(Protocol):
     """A copy of a peer's table that is being received, and is stored next to the table in use."""
 
@@ -79,6 +135,22 @@ class TableStore(PinStore, Protocol):
     @property
     def contact(self) -> ContactStore:
         """The record of when this node was last in the majority."""
+        ...
+
+    @property
+    def unlogged(self) -> Mapping[SessionKey, Pin]:
+        """The pins that `get` returns, but that are in no checksum or scan until a `put`."""
+        ...
+
+    def add_unlogged(self, pins: Mapping[SessionKey, Pin], frame: bytes) -> bool:
+        """Add unlogged pins of keys without a record, so that they survive the process.
+
+        `frame` has them as a message. Return False, and add nothing, if the disk cannot take them.
+        """
+        ...
+
+    def borrow(self, key: SessionKey, pin: Pin) -> None:
+        """Add a peer's unlogged pin, of a key without a record, in memory only."""
         ...
 
     def commit(self) -> None:
@@ -131,3 +203,4 @@ class LocalTable:
     store: TableStore
     streams: Streams
     counters: MeshCounters
+    quiet_streams: QuietStreams = field(default_factory=QuietStreams)

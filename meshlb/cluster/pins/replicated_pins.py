@@ -32,11 +32,13 @@ from typing import Any, Final, get_args
 
 from meshlb.cluster.member_loop import DONE, Commit, Machine, MemberLoop
 from meshlb.cluster.pins.anti_entropy import RepairMessage, RepairSchedule
+from meshlb.cluster.pins.direct.direct_pins import DirectPins
 from meshlb.cluster.pins.history import HealedPartitions, History
 from meshlb.cluster.pins.interfaces import LocalTable, TableStore
 from meshlb.cluster.pins.replication import Replication
 from meshlb.cluster.pins.table_transfer import PullServer
 from meshlb.core.affinity.pins.version_pins import pool_named_by, version_name
+from meshlb.core.membership.events import ViewChanged
 from meshlb.core.pins.claim_machine import ClaimMachine
 from meshlb.core.pins.events import (
     AppendToLog,
@@ -75,16 +77,21 @@ from meshlb.wire.messages import (
     Delta,
     DeltaAck,
     Digest,
+    DirectMessage,
+    Intent,
     PinRecord,
+    PinsAnswer,
+    PinsAsk,
     PullChunk,
     PullRequest,
     Replicate,
     ReplicateAnswer,
     TableRun,
+    Unlogged,
     ViewMarker,
 )
 
-PinsMessage = PinMessage | DeltaAck | PullRequest | TableRun | RepairMessage
+PinsMessage = PinMessage | DirectMessage | DeltaAck | PullRequest | TableRun | RepairMessage
 """The messages about pins."""
 
 PINS_MESSAGES: Final[frozenset[type]] = frozenset(get_args(PinsMessage))
@@ -113,6 +120,7 @@ class ReplicatedPins(Machine[Effect]):
 
     Attributes:
         claims: the state machine by which members agree on pins.
+        direct: pins the keys that need no claim, and passes the others to `claim_soon`.
         replication: the replication log, and the pull of a peer's table.
         repair: finds and repairs what replication has missed.
         healed_partitions: counts the pins that moved when network partitions healed.
@@ -193,11 +201,29 @@ class ReplicatedPins(Machine[Effect]):
         """Whether this round had to merge records of the old table into a peer's copy of it."""
         self._grace_until = -math.inf
         """No claim times out before this time; see `LATE_ROUND_S`."""
+        self.direct = DirectPins(table, self, loop.call_soon)
         self.lane.wake_at(self.next_deadline())
 
     def now(self) -> float:
         """Return the table time."""
         return self._now()
+
+    def wake_at(self, deadline: float) -> None:
+        """Run a round by `deadline`, in table time."""
+        if deadline <= self._now():
+            self.wake()
+        else:
+            self.lane.wake_at(deadline)
+
+    @property
+    def has_whole_table(self) -> bool:
+        """Whether this node has missed no part of a peer's log."""
+        return not self.replication.gaps
+
+    def send_behind_log(self, peer: NodeName, message: DirectMessage) -> None:
+        """Send `message` in the next round, behind all entries of the log so far."""
+        self._effects.append(Send(peer, message))
+        self.wake()
 
     # Claims of this node -----------------------------------------------------------------
 
@@ -217,6 +243,11 @@ class ReplicatedPins(Machine[Effect]):
         self._claim_callbacks[self._last_token] = on_done
         self._effects += self.claims.receive(ClaimStarted(self._last_token, proposal), now)
         self.wake()
+
+    def open_claims(self) -> range:
+        """Return the tokens from that of the oldest open claim to that of the latest claim."""
+        end = self._last_token + 1
+        return range(next(iter(self._claim_callbacks), end), end)
 
     def _adapt_to_quota(self, proposal: Proposal) -> Proposal:
         """Return `proposal`, adapted to a shortage of space."""
@@ -272,6 +303,8 @@ class ReplicatedPins(Machine[Effect]):
 
     def on_event(self, event: Event) -> None:
         """Pass an event to the claim machine; the next round carries out its effects."""
+        if type(event) is ViewChanged:
+            self.direct.before_view_change(event, self._now())
         self._effects += self.claims.receive(event, self._now())
         self.wake()
 
@@ -321,17 +354,24 @@ class ReplicatedPins(Machine[Effect]):
         self.wake()
 
     def on_stream_opened(
-        self, peer: NodeName, boot_id: BootId, *, has_diverged: bool = False
+        self,
+        peer: NodeName,
+        boot_id: BootId,
+        *,
+        has_diverged: bool = False,
+        has_direct_pins: bool = False,
     ) -> None:
         """Start to exchange pins with `peer`, which has a new stream.
 
-        `has_diverged` says that this node may have pins which `peer` has never received.
+        `has_diverged` says that this node may have pins which `peer` has never received, and
+        `has_direct_pins` that both have the feature DIRECT_PINS.
         """
         self._drop_messages_to(peer)
         self.on_event(PeerConnected(peer, boot_id, has_diverged))
         self.replication.on_stream_opened(peer)
         self.pull_server.on_stream_closed(peer)  # Stop a transfer on the previous stream.
         self.repair.on_stream_opened(peer, self._now())
+        self.direct.on_stream_opened(peer, self._now(), is_able=has_direct_pins)
 
     def on_stream_closed(self, peer: NodeName) -> None:
         """Stop exchanging pins with `peer`, as its stream has closed."""
@@ -340,6 +380,7 @@ class ReplicatedPins(Machine[Effect]):
         self.replication.on_stream_closed(peer)
         self.pull_server.on_stream_closed(peer)
         self.repair.on_stream_closed(peer)
+        self.direct.on_stream_closed(peer, self._now())
 
     def _drop_messages_to(self, peer: NodeName) -> None:
         """Drop the queued messages for `peer`, which were meant for its previous stream.
@@ -354,6 +395,7 @@ class ReplicatedPins(Machine[Effect]):
 
     def leave(self) -> None:
         """Send peers everything that only this node knows, as it is about to leave."""
+        self.direct.leave(self._now())
         self.replication.ask_for_acks()
         self._effects += self.claims.leave(self._now())
         self.wake()
@@ -405,6 +447,8 @@ class ReplicatedPins(Machine[Effect]):
         batch: list[Any] = []  # Consecutive messages for the claim machine are passed together.
         for message in messages:
             if type(message) in CLAIM_MESSAGES:
+                if type(message) is Claim:
+                    self.direct.before_deciding(message, now)
                 batch.append(message)
                 continue
             if batch:
@@ -419,6 +463,7 @@ class ReplicatedPins(Machine[Effect]):
                     report_bug("history of pins")
                 self._merge(peer, message, now)
                 self.replication.on_delta_merged(peer, message)
+                self.direct.on_log_news(peer, now)
             else:
                 self._receive_message(peer, message, now)
         if batch:
@@ -453,8 +498,14 @@ class ReplicatedPins(Machine[Effect]):
             case BucketsDiffering():
                 self.replication.note_comparison_progress(peer, now)
                 self.repair.receive(peer, message, now)
-            case Digest() | BucketHashes() | BucketKeys():
+            case Digest():
                 self.repair.receive(peer, message, now)
+                if peer in self.direct.unlogged.mirror.peers:
+                    self.direct.on_log_news(peer, now)
+            case BucketHashes() | BucketKeys():
+                self.repair.receive(peer, message, now)
+            case Intent() | Unlogged() | PinsAsk() | PinsAnswer():
+                self.direct.receive(peer, message, now)
             case ViewMarker() if self.replication.hold_back_marker(peer, message):
                 # Log entries of `peer` are missing here, so its marker ("you have all my pins") is
                 # not true yet. `_release_markers` delivers it once a pull has fetched them.
@@ -521,6 +572,8 @@ class ReplicatedPins(Machine[Effect]):
             earliest = deadline
         if (deadline := self.healed_partitions.next_deadline()) < earliest:
             earliest = deadline
+        if (deadline := self.direct.next_deadline()) < earliest:
+            earliest = deadline
         if (deadline := self.pull_server.due_at) < earliest:
             earliest = deadline
         return earliest
@@ -545,6 +598,7 @@ class ReplicatedPins(Machine[Effect]):
             self.repair.extend_timeouts(late_s, now)
         if late_s >= 0:  # Most rounds come before any deadline.
             self._handle_timers(now)
+        self.direct.advance_asks(now, may_give_up=now >= self._grace_until)
 
         self._was_replaying = self.replication.is_replaying
         if self._was_replaying:
@@ -561,6 +615,7 @@ class ReplicatedPins(Machine[Effect]):
     def _handle_timers(self, now: float) -> None:
         if self._claims_due_at() <= now:
             self._effects += self.claims.handle_timer(now)
+        self.direct.handle_timer(now, is_digest_due=self.repair.next_deadline() <= now)
         # This needs no deadline of its own, because digests cause a round every second.
         self.replication.give_up_stalled(now)
         self.healed_partitions.handle_timer(now)

@@ -17,13 +17,16 @@ Spec: protocol/spec/pins.md.
 """
 
 import time
+from dataclasses import replace
 from functools import partial
+from typing import Final
 
 import trio
 
 from meshlb.cluster.pins.interfaces import OnClaimed
 from meshlb.cluster.pins.replicated_pins import ReplicatedPins
 from meshlb.core.membership.membership import Membership
+from meshlb.core.pins.intents import CLAIMING, Method
 from meshlb.core.pins.pin import (
     INQUIRY_BACKEND,
     Pin,
@@ -36,6 +39,9 @@ from meshlb.errors import NoQuorumError
 from meshlb.model import KeySource, SessionKey
 from meshlb.net.callbacks import answer_of
 from meshlb.wire.messages import Rank
+
+CATCH_UP_S_MAX: Final = 0.5
+"""How long an operator's command waits for the latest pins of a member."""
 
 
 class MemberTable:
@@ -64,12 +70,15 @@ class MemberTable:
             return None
         return pin
 
-    def claim_soon(self, proposal: Proposal, on_done: OnClaimed) -> None:
-        """Agree with the cluster on a pin for the proposal's key; `on_done` gets the outcome."""
+    def claim_soon(self, proposal: Proposal, on_done: OnClaimed, method: Method = CLAIMING) -> None:
+        """Agree with the cluster on a pin for the proposal's key; `on_done` gets the outcome.
+
+        `method` says whether the key may be pinned without a claim, if the other members allow it.
+        """
         if proposal.backend == INQUIRY_BACKEND:
             self._answer_inquiry(proposal, on_done)
         else:
-            self._claim_unless_refused(proposal, on_done)
+            self._claim_unless_refused(proposal, method, on_done)
 
     def _answer_inquiry(self, inquiry: Proposal, on_done: OnClaimed) -> None:
         """Look up a pin for the caller, without creating one if there is none.
@@ -90,13 +99,15 @@ class MemberTable:
             on_done(pin)
         else:
             self._claim_unless_refused(
-                inquiry, lambda dummy_result: on_done(find_pin() or dummy_result)
+                replace(inquiry, other_keys=(real_key,)),
+                CLAIMING,
+                lambda dummy_result: on_done(find_pin() or dummy_result),
             )
 
-    def _claim_unless_refused(self, proposal: Proposal, on_done: OnClaimed) -> None:
+    def _claim_unless_refused(self, proposal: Proposal, method: Method, on_done: OnClaimed) -> None:
         """Send a claim to the cluster, unless strict mode refuses it."""
         if not self.is_strict:
-            self._pins.claim_soon(proposal, on_done)
+            self._pins.direct.claim_soon(proposal, method, on_done)
         elif self._membership.ownership.quorate:
             self._pins.claim_soon(proposal, partial(self._answer_if_agreed, on_done))
         else:
@@ -125,6 +136,16 @@ class MemberTable:
     async def claim(self, proposal: Proposal) -> Pin:
         """Claim a pin from a task; see `claim_soon`."""
         return await answer_of(lambda on_done: self.claim_soon(proposal, on_done))
+
+    async def catch_up(self) -> None:
+        """Wait until the table has the pins that members have just made without a claim.
+
+        A member that does not answer is awaited for `CATCH_UP_S_MAX`.
+        """
+        caught_up = trio.Event()
+        self._pins.direct.catch_up(caught_up.set)
+        with trio.move_on_after(CATCH_UP_S_MAX):
+            await caught_up.wait()
 
     def _answer_if_agreed(self, on_done: OnClaimed, pin: Pin) -> None:
         if pin.rank is Rank.QUORATE:

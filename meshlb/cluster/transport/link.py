@@ -28,7 +28,7 @@ from meshlb.model import Address, NodeName
 from meshlb.net.containment import abort_after_bug
 from meshlb.net.deadlines import GRACE_S, LATE_S
 from meshlb.net.reactor import READ, WRITE, Reactor
-from meshlb.net.sockets.tcp import silent_s, since_last_ack_s, stalled_s
+from meshlb.net.sockets.tcp import silent_s, since_last_ack_s, stalled_s, unacked_bytes
 from meshlb.net.tls.between_nodes import MemberStream, MutualTls, TlsStream
 from meshlb.wire.codec import decode, join
 from meshlb.wire.handshake import Identity, SecureStream
@@ -59,6 +59,9 @@ RECEIVE_TIMEOUT_S: Final = 10.0
 
 SEND_TIMEOUT_S: Final = 10.0
 """How long a peer may take to accept a frame before the link is closed."""
+
+ACK_S_MAX: Final = 0.06
+"""The longest pause between the acknowledgements of a kernel that gets a steady flow of bytes."""
 
 CloseReason = Literal[
     "hung-up", "broken", "silent", "stalled", "outbox-full", "malformed", "replaced", "refused",
@@ -147,6 +150,12 @@ class Link:
     def has_outbox_space(self) -> bool:
         """Whether the link is open and below its low-water mark, so it accepts bulk messages."""
         return self.is_open and self.outbox_bytes < OUTBOX_LOW_WATER_BYTES
+
+    @property
+    def is_acknowledged(self) -> bool:
+        """Whether the peer's kernel has acknowledged all that was written, or has just done so."""
+        sock = cast("socket.socket", self._socket)
+        return self.is_open and (not unacked_bytes(sock) or since_last_ack_s(sock) < ACK_S_MAX)
 
     def is_accepted_by(self, tls: MutualTls) -> bool:
         """Return whether the peer's certificate is valid under these settings."""
@@ -301,6 +310,11 @@ class Link:
             self._receive(chunk)
         else:
             self._receive_records(self._tls, chunk)
+
+    def read_now(self) -> None:
+        """Deliver what has arrived, without waiting for the reactor to report it."""
+        if self._is_registered:
+            self.on_event(READ)
 
     def _note_error(self, error: OSError) -> None:
         """Note a reset; the kernel reports it only once, to a read or to a write."""

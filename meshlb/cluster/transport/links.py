@@ -42,6 +42,7 @@ from meshlb.cluster.transport.link_handshake import (
     Handshaker,
     StreamAndOutcome,
 )
+from meshlb.cluster.transport.quiet_links import QuietLinks
 from meshlb.cluster.transport.unsendable import encode_or_report
 from meshlb.core.membership.members import MEMBERS_LIVE_MAX
 from meshlb.counters import MeshCounters
@@ -68,6 +69,7 @@ from meshlb.wire.handshake import (
 from meshlb.wire.messages import Message
 from meshlb.wire.refusal import Refusal
 from meshlb.wire.seal import ClusterLabel, Keyring
+from meshlb.wire.versions import OUR_VERSIONS, QUIET_VERSIONS, Versions
 
 _log = structlog.get_logger("meshlb.cluster")
 
@@ -176,6 +178,7 @@ class Credentials:
     keyring: Keyring
     label: ClusterLabel
     """A hash of the cluster's name."""
+    versions: Versions = OUR_VERSIONS
 
 
 class Links:
@@ -192,6 +195,7 @@ class Links:
         random_bytes: Callable[[int], bytes],
         tls: MutualTls | None = None,
         missing_address: Address | None = None,
+        quiet_links: QuietLinks | None = None,
     ) -> None:
         """Store the dependencies.
 
@@ -200,7 +204,10 @@ class Links:
             tls: the certificates; None for plain TCP.
             missing_address: this node's cluster address, if the machine does not have it yet. Dials
                 fail until it appears.
+            quiet_links: gets the second connections between members.
         """
+        self._quiet_links = quiet_links or QuietLinks(reactor)
+        self._quiet_links.links.bind(self)
         self._missing_address = missing_address
         self._reactor = reactor
         self._credentials = credentials
@@ -280,6 +287,11 @@ class Links:
         self._renewing[link.peer.address] = link
         self.dial(link.peer.address)
 
+    def dial_quiet(self, link: Link) -> None:
+        """Try once, in the background, to open a quiet link to the peer of `link`."""
+        if self._nursery is not None:
+            self._nursery.start_soon(run_once, "cluster links", self._dial_quiet, link)
+
     # Opening -----------------------------------------------------------------------------
 
     async def _dial(self, address: Address) -> None:
@@ -307,6 +319,25 @@ class Links:
                 self._events.on_dial_refused(address, reason, is_peer_synced=None)
             case DialFailure() as failure:
                 self._events.on_dial_failed(address, failure)
+
+    async def _dial_quiet(self, link: Link) -> None:
+        """Connect to the peer of `link` again, and serve that connection as a quiet link."""
+        handshake: StreamAndOutcome | None = None
+        with self._failures_counted():
+            tcp_stream = await self._connect(link.dialled_address or link.peer.address)
+            handshake = await self._handshake(
+                tcp_stream, Initiator, self._events.admit, QUIET_VERSIONS
+            )
+        match handshake:
+            case (stream, SecureStream() as established):
+                await self._run_quiet_link(stream, established)
+
+    async def _run_quiet_link(self, stream: MemberStream, established: SecureStream) -> None:
+        try:
+            if self._handshaker.accepts(stream, established.peer.name):
+                await self._quiet_links.serve(stream, established)
+        finally:
+            await trio.aclose_forcefully(stream)
 
     async def _connect_and_handshake(self, address: Address) -> StreamAndOutcome | DialFailure:
         """Connect and run the handshake; return its outcome, or why it was not completed."""
@@ -337,7 +368,11 @@ class Links:
         return stream
 
     async def _handshake[Side: Initiator | Responder](
-        self, tcp_stream: trio.SocketStream, side: type[Side], admit: AdmissionCheck
+        self,
+        tcp_stream: trio.SocketStream,
+        side: type[Side],
+        admit: AdmissionCheck,
+        versions: Versions | None = None,
     ) -> StreamAndOutcome:
         """Run the handshake as `side`, and close the connection unless the handshake succeeds."""
         handshake: StreamAndOutcome | None = None
@@ -345,7 +380,9 @@ class Links:
         try:
             with own_time.fail_after(HANDSHAKE_TIMEOUT_S):
                 stream, outcome = await self._handshaker.handshake(
-                    tcp_stream, self._new_handshake(side), admit
+                    tcp_stream,
+                    self._new_handshake(side, versions or self._credentials.versions),
+                    admit,
                 )
                 if isinstance(outcome, SecureStream):
                     # The keyring may have changed while the handshake was waiting.
@@ -385,6 +422,8 @@ class Links:
         with self._limit_half_open(), self._failures_counted():
             handshake = await self._handshake(tcp_stream, Responder, self._admit_accepted)
         match handshake:
+            case (stream, SecureStream(is_quiet=True) as established):
+                await self._run_quiet_link(stream, established)
             case (stream, SecureStream() as established):
                 await self._run_link(stream, established, dialled=None)
 
@@ -415,13 +454,16 @@ class Links:
             return Refusal.TOO_MANY
         return self._events.admit(peer)
 
-    def _new_handshake[Side: Initiator | Responder](self, side: type[Side]) -> Side:
+    def _new_handshake[Side: Initiator | Responder](
+        self, side: type[Side], versions: Versions
+    ) -> Side:
         """Create the handshake's state machine, with a fresh ephemeral key."""
         return side(
             replace(self._credentials.me, clusters=self._events.clusters()),
             keyring=self._credentials.keyring,
             label=self._credentials.label,
             ephemeral=self._random_bytes(EPHEMERAL_KEY_BYTES),
+            versions=versions,
             is_synced=self._events.is_synced(),
         )
 
@@ -463,6 +505,7 @@ class Links:
             loser.close("replaced")
             if loser is link:
                 return
+            self._quiet_links.close_links_with(link.name)
         self._by_name[link.name] = link
         self._counters.links_opened += 1
         try:
@@ -473,6 +516,7 @@ class Links:
             self._counters.links_closed[link.close_reason or "shutdown"] += 1
             if self._by_name.get(link.name) is link:  # Otherwise a new link has replaced it.
                 del self._by_name[link.name]
+                self._quiet_links.close_links_with(link.name)
                 self._events.on_link_closed(link)
                 self._note_lifetime(link)
 

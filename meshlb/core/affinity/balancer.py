@@ -10,14 +10,17 @@ A backend is sticky if sessions get pinned to it in the stick table; a "sorry" p
 The policies themselves, such as round robin, are in `meshlb.core.upstream.balancing`.
 """
 
+import hashlib
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from copy import copy
 from typing import Any, Final
 
+from meshlb.core.pins.intents import CLAIMING, Method
 from meshlb.core.pins.pin import Proposal
 from meshlb.core.upstream.balancing import MultiProbe, Policy, Routable, policy_named, score
 from meshlb.model import BackendName
 from meshlb.records import dataclass
+from meshlb.wire.messages import Way
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,6 +80,9 @@ class Balancer[B: Routable]:
         """The cached result of `hash_policy`, if the pool's own policy does not hash."""
         self._candidates: list[B] | None = None
         """The cached result of `_find_candidates`; None after a change of the backends."""
+        self._placed_among: list[B] | None = None
+        self._placement = CLAIMING
+        """The cached result of `_describe_placement` for the candidates `_placed_among`."""
         self._has_other_zones = False
         """Whether there are candidates in another zone than this node's."""
 
@@ -207,6 +213,38 @@ class Balancer[B: Routable]:
         )
         chosen = self.choose(proposal.key, excluded, self.hash_policy())
         return chosen.name if chosen is not None and chosen.is_sticky else proposal.backend
+
+    def placement_of(self, proposal: Proposal) -> Method:
+        """Return how all nodes with these backends place the key, if that is as proposed.
+
+        Otherwise, or if the choice depends on more than the key, the result is `CLAIMING`.
+        """
+        candidates = self._candidates
+        if candidates is None or not self.is_notified_of_changes:
+            candidates = self._find_candidates(())
+        if candidates is not self._placed_among:
+            self._placed_among = candidates
+            self._placement = self._describe_placement(candidates)
+        if self._placement is CLAIMING:
+            return CLAIMING
+        chosen = (self._rendezvous_policy or self.hash_policy()).choose(candidates, proposal.key)
+        return self._placement if chosen and chosen.name == proposal.backend else CLAIMING
+
+    def _describe_placement(self, candidates: Sequence[B]) -> Method:
+        """Return a method that differs between two nodes unless they hash all keys alike."""
+        # Queues, zones and the stage of a slow start differ from node to node.
+        if (
+            not self.hashes_keys
+            or self.has_connection_limit
+            or any(backend.precedence[1] for backend in self._backends.values())
+            or any(backend.warmth < 1 for backend in candidates)
+        ):
+            return CLAIMING
+        is_ring = isinstance(self.hash_policy(), MultiProbe)
+        backends = sorted(f"{backend.name}\0{backend.weight}\0" for backend in candidates)
+        text = "".join(["ring\0" if is_ring else "rendezvous\0", *backends])
+        digest = hashlib.blake2b(text.encode(), digest_size=8, person=b"meshlb-placement").digest()
+        return Method(Way.PLACE, int.from_bytes(digest))
 
     def _hash_shared_key(self, proposal: Proposal) -> BackendName:
         """Choose the backend for a key that many clients share, by rendezvous hashing.

@@ -127,6 +127,8 @@ def propose_pin(
     epoch: int = 0,
     is_unproven: bool = False,
     may_use_any_backend: bool = False,
+    is_issued: bool = False,
+    other_keys: tuple[SessionKey, ...] = (),
 ) -> Proposal:
     """Return a proposal to pin `key` to `backend`, with the lifetimes of `rule`.
 
@@ -135,6 +137,7 @@ def propose_pin(
         is_unproven: whether the client may have made the key up; the pins of such keys are limited.
         may_use_any_backend: whether another backend would do as well. A node that may have to
             decide alone then chooses by the key's hash, so that isolated nodes choose alike.
+        is_issued, other_keys: see `Proposal`.
     """
     return Proposal(
         key,
@@ -148,6 +151,8 @@ def propose_pin(
         is_unproven,
         is_shared=rule.is_shared,
         choice=Choice.ANY if may_use_any_backend else Choice.FIXED,
+        is_issued=is_issued,
+        other_keys=other_keys,
     )
 
 

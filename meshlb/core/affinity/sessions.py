@@ -81,6 +81,9 @@ class FoundSession:
     issued.
     """
 
+    other_keys: tuple[SessionKey, ...] = ()
+    """The keys of the other values and spellings of an application's cookie, if none has a pin."""
+
     @property
     def yields_to_ids(self) -> bool:
         """Whether an id that a backend has issued may outrank this key."""
@@ -419,6 +422,7 @@ class SessionFinder:
             if session.pin is not None:
                 return session
             tried.append(session)
+        first.other_keys = tuple([session.key for session in tried[1:]])
         # No value has a live pin, so settle for a pin that has only just expired.
         return next((candidate for candidate in tried if self.renewable_pin(candidate, now)), first)
 

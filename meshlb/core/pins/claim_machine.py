@@ -40,7 +40,6 @@ from meshlb.core.pins.events import (
     PeerConnected,
     PeerLost,
     PeerMessages,
-    PinMessage,
     Send,
     SuspectsChanged,
     TablesCompared,
@@ -56,6 +55,7 @@ from meshlb.wire.messages import (
     Claim,
     ClaimAnswer,
     Delta,
+    Message,
     PinRecord,
     PullChunk,
     Rank,
@@ -71,6 +71,7 @@ class ClaimMachine:
     Attributes:
         replica: this node's stick table. Look-ups, extensions of a lifetime, unpins and pins that
             need no claim use it directly.
+        node: the view, the connected peers and the barrier; only this machine changes them.
         counters: the counters for the metrics.
         stamps: the clock that orders pins.
         has_tie: whether there is a partial partition, in which two groups of live owners cannot
@@ -82,7 +83,7 @@ class ClaimMachine:
 
         With `is_strict`, the node agrees on no pin while it is without a quorum.
         """
-        self._node = node = LocalNode(name, is_strict)
+        self.node = node = LocalNode(name, is_strict)
         self.ties = node.ties
         self.stamps = node.stamps
         self.counters = node.counters
@@ -121,17 +122,17 @@ class ClaimMachine:
 
         Pins can be agreed on once no marker is missing.
         """
-        return self._node.barrier.missing
+        return self.node.barrier.missing
 
     @property
     def owners(self) -> frozenset[NodeName]:
         """The slot owners of the current view."""
-        return self._node.slots.owners
+        return self.node.slots.owners
 
     @property
     def excused(self) -> NodeName | None:
         """The sick member that has given up its slots, if any; nothing should wait for it."""
-        return self._node.excused
+        return self.node.excused
 
     @property
     def claims_waiting(self) -> int:
@@ -143,7 +144,7 @@ class ClaimMachine:
 
         The caller then chooses the backend by hash, so that both choose the same.
         """
-        node = self._node
+        node = self.node
         if node.is_strict:
             return False  # In strict mode, no session begins without agreement.
         if self.has_tie:
@@ -165,23 +166,23 @@ class ClaimMachine:
 
     def discard_marker(self, peer: NodeName) -> None:
         """Discard the view marker of `peer`: pins that it sent before it are missing here."""
-        self._node.barrier.discard_marker(peer)
+        self.node.barrier.discard_marker(peer)
 
     def receive(self, event: Event, now: float) -> list[Effect]:
         """Handle one event, and return the effects for the caller to carry out."""
         if isinstance(event, PeerMessages):
-            self._node.last_message_at[event.sender] = now
+            self.node.last_message_at[event.sender] = now
             self._reset_sick_owner_deadline(event.sender)
             for message in event.messages:
                 self._on_message(event.sender, message, now)
         elif isinstance(event, ClaimStarted):
-            if self._node.resigned_owner is not None:
+            if self.node.resigned_owner is not None:
                 self._pin_before_agreement(event.proposal, now)
             self._claimer.start(event.token, event.proposal, now)
         elif isinstance(event, ViewChanged):
             self._on_view_changed(event, now)
         elif isinstance(event, SuspectsChanged):
-            self._node.suspects = event.suspects
+            self.node.suspects = event.suspects
             self._claimer.on_peers_suspected(event.suspects, now)
         else:
             self._on_stream_changed(event, now)
@@ -193,7 +194,7 @@ class ClaimMachine:
         So clients do not wait for the sick owner. That owner needs this node to agree on any pin,
         and so will learn of this pin.
         """
-        node = self._node
+        node = self.node
         key = proposal.key
         is_healthy_owner = node.name != node.resigned_owner and node.name in node.slots.owners
         if not is_healthy_owner or node.is_strict:
@@ -220,7 +221,7 @@ class ClaimMachine:
 
     def _reset_sick_owner_deadline(self, peer: NodeName | None) -> None:
         """If `peer` is the sick one of two owners, stop counting it as silent."""
-        if peer == self._node.resigned_owner:
+        if peer == self.node.resigned_owner:
             self._sick_owner_deadline = math.inf
 
     def next_deadline(self) -> float | None:
@@ -231,7 +232,7 @@ class ClaimMachine:
             earliest = deadline
         if (deadline := self._primary.timers.due_at) < earliest:
             earliest = deadline
-        if (deadline := self._node.barrier.excused_deadline) < earliest:
+        if (deadline := self.node.barrier.excused_deadline) < earliest:
             earliest = deadline
         confirm_at = self._fallback.next_deadline()
         if confirm_at is not None and confirm_at < earliest:
@@ -240,8 +241,8 @@ class ClaimMachine:
 
     def handle_timer(self, now: float) -> list[Effect]:
         """Do the work that is due, and return the effects for the caller to carry out."""
-        if now >= self._node.barrier.excused_deadline:
-            self._advance_barrier(self._node.barrier.stop_awaiting_excused, now)
+        if now >= self.node.barrier.excused_deadline:
+            self._advance_barrier(self.node.barrier.stop_awaiting_excused, now)
         self._primary.handle_timer(now)
         self._backup.handle_timer(now)
         self._claimer.handle_timer(now)
@@ -249,19 +250,19 @@ class ClaimMachine:
 
     def _drain_effects(self, now: float) -> list[Effect]:
         """Deliver the messages that this node has sent to itself; return all other effects."""
-        if not self._node.effects:
+        if not self.node.effects:
             return []
-        own_name = self._node.name
+        own_name = self.node.name
         for_caller: list[Effect] = []
-        for effect in self._node.effects:  # the list grows during the loop
+        for effect in self.node.effects:  # the list grows during the loop
             if type(effect) is Send and effect.peer == own_name:
                 self._on_message(own_name, effect.message, now)
             else:
                 for_caller.append(effect)
-        self._node.effects.clear()
+        self.node.effects.clear()
         return for_caller
 
-    def _on_message(self, sender: NodeName, message: PinMessage, now: float) -> None:
+    def _on_message(self, sender: NodeName, message: Message, now: float) -> None:
         """Pass one message to the roles that it concerns."""
         if type(message) is Claim:  # An `isinstance` that fails takes three times as long.
             if not is_valid_claim(message):
@@ -286,7 +287,7 @@ class ClaimMachine:
             self._backup.on_delta(sender, message.pins, now)
             # Pass the pins on if this node or their sender is on its way out or has resigned, or
             # if a partial partition may keep them from some members.
-            relay = self._is_leaving or sender in self._departed or sender == self._node.excused
+            relay = self._is_leaving or sender in self._departed or sender == self.node.excused
             relay = relay or not self._tie_losers.isdisjoint(self._caught_up)
             self._merge(message.pins, now, relay=relay)
         elif isinstance(message, PullChunk | BucketPins):
@@ -294,7 +295,7 @@ class ClaimMachine:
             self._merge(message.pins, now)
         elif isinstance(message, ViewMarker):
             self._advance_barrier(
-                partial(self._node.barrier.on_marker, sender, message.view_id), now
+                partial(self.node.barrier.on_marker, sender, message.view_id), now
             )
 
     def _on_replicate(self, sender: NodeName, request: Replicate, now: float) -> None:
@@ -320,7 +321,7 @@ class ClaimMachine:
             # Relay a new pin, because others may never receive it from its sender. Do not relay a
             # new lifetime: that changes with each delivery, and would circulate forever.
             if relay and (previous is None or not same_pin(previous, merged)):
-                self._node.announce(record.key, merged)
+                self.node.announce(record.key, merged)
             self._claimer.on_pin_changed(record.key, now)
             self._primary.on_pin_changed(record.key, now)
 
@@ -335,7 +336,7 @@ class ClaimMachine:
         their views.
         """
         self._is_leaving = True
-        node = self._node
+        node = self.node
         node.slots = SlotMap(self._without_self_if_leaving(node.slots.owners))
         self._backup.leave(now)
         self._recalled_keys = self._primary.recall_proposals(now)
@@ -346,14 +347,14 @@ class ClaimMachine:
     def has_open_proposals(self, now: float) -> bool:
         """Return whether this node leaves, and a connected backup may hold a pin that it lacks."""
         return any(
-            self._node.connected_peers.get(holder.name) == holder
+            self.node.connected_peers.get(holder.name) == holder
             for key in self._recalled_keys
             if self._unconfirmed.get(key, now)
             for holder in self._unconfirmed.possible_holders(key)
         )
 
     def _on_view_changed(self, change: ViewChanged, now: float) -> None:
-        node = self._node
+        node = self.node
         if change.quorate and not node.quorate:
             # Local pins override the table on this node only. Now pins can move by agreement again.
             self.replica.drop_all_local_pins()
@@ -381,20 +382,20 @@ class ClaimMachine:
 
     def _without_self_if_leaving(self, owners: Iterable[NodeName]) -> Iterable[NodeName]:
         """Return the slot owners, without this node once it is about to leave."""
-        return [owner for owner in owners if owner != self._node.name or not self._is_leaving]
+        return [owner for owner in owners if owner != self.node.name or not self._is_leaving]
 
     def _send_marker(self, peer: NodeName) -> None:
         """Tell `peer` that it has all this node's pins of older views, unless that is too early."""
-        if self._node.barrier.awaits_excused:
+        if self.node.barrier.awaits_excused:
             # A sick member may still hand over pins that no owner has. An owner that has just
             # joined does not know that it has to wait for those, so withhold the marker.
             return
         if peer in self._caught_up and peer not in self._awaiting_comparison:
-            self._node.send(peer, ViewMarker(self._node.view_id))
+            self.node.send(peer, ViewMarker(self.node.view_id))
 
     def _advance_barrier(self, advance: Callable[[], None], now: float) -> None:
         """Call `advance`, which updates the barrier, and resume whatever that has unblocked."""
-        barrier = self._node.barrier
+        barrier = self.node.barrier
         was_complete = barrier.is_complete
         awaited_excused = barrier.awaits_excused
         advance()
@@ -421,17 +422,17 @@ class ClaimMachine:
             return
 
         # The stream is new or lost. Either way, forget the state of the previous stream.
-        self._node.last_message_at.pop(peer, None)
+        self.node.last_message_at.pop(peer, None)
         self._caught_up.discard(peer)
         self._awaiting_comparison.discard(peer)
         self._departed.discard(peer)
         if isinstance(event, PeerConnected):
             if event.has_diverged:
                 self._awaiting_comparison.add(peer)
-            self._node.connected_peers[peer] = PeerBoot(peer, event.boot_id)
-            self._node.barrier.discard_marker(peer)
+            self.node.connected_peers[peer] = PeerBoot(peer, event.boot_id)
+            self.node.barrier.discard_marker(peer)
             self._reset_sick_owner_deadline(peer)
         else:
-            self._node.connected_peers.pop(peer, None)
+            self.node.connected_peers.pop(peer, None)
             self._primary.on_peer_lost(peer, now)
             self._claimer.on_peers_suspected((peer,), now)

@@ -20,6 +20,7 @@ from meshlb.wire.messages import (
     Claim,
     ClaimAnswer,
     Delta,
+    DirectMessage,
     PullChunk,
     Replicate,
     ReplicateAnswer,
@@ -106,7 +107,7 @@ class Send:
     """Queue `message` on the stream to `peer`, or drop it if there is no stream."""
 
     peer: NodeName
-    message: PinMessage
+    message: PinMessage | DirectMessage
 
 
 @dataclass(frozen=True, slots=True)

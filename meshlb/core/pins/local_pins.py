@@ -41,7 +41,7 @@ SWEEP_EVERY_S = 60.0
 class _LocalPin(NamedTuple):
     pin: Pin
     overridden_epoch: int
-    """The epoch of the table's record that the local pin overrides; 0 if there was no record."""
+    """The epoch of the table's record that the local pin overrides; -1 if there was none."""
     expires_at: float
 
 
@@ -55,7 +55,7 @@ class LocalPins(dict[SessionKey, _LocalPin]):
 
     def add(self, key: SessionKey, pin: Pin, stored: Pin | None, *, until: float) -> None:
         """Follow `pin` in place of `stored`, the table's record of `key`, until the given time."""
-        overridden_epoch = 0 if stored is None else stored.epoch
+        overridden_epoch = -1 if stored is None else stored.epoch
         local = _LocalPin(pin, overridden_epoch, min(until, pin.expires_at))
         keep_newest(self, key, local, LOCAL_PINS_MAX)
 

@@ -152,6 +152,13 @@ class Proposal:
     is_shared: bool = False
     """Whether many clients share the key, and must all stay at one backend."""
     choice: Choice = Choice.FIXED
+    is_issued: bool = False
+    """Whether `backend` has just issued the key in a response, so that no other node has seen it.
+    """
+    other_keys: tuple[SessionKey, ...] = ()
+    """Further keys under which another node may just have pinned the session, such as those of a
+    request's other cookies. A pin of one of them answers the claim.
+    """
 
     @property
     def is_failover(self) -> bool:

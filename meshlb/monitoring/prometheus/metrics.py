@@ -237,6 +237,7 @@ counter meshlb_mesh_deltas{direction}: Replication log records sent to and recei
 counter meshlb_links_opened: TCP connections to members that were established.
 counter meshlb_links_closed{reason}: TCP connections to members that were closed, by reason.
 counter meshlb_tables_pulled: Stick tables that this node requested from a member.
+counter meshlb_pins_direct: New pins that this node made without waiting for another node.
 counter meshlb_pins_pulled: Records received in the stick tables that this node requested.
 counter meshlb_tables_served: Stick tables that members requested from this node.
 counter meshlb_tables_compared: Comparisons of stick tables that this node started.
@@ -750,6 +751,7 @@ def _cluster_metrics(mesh: Mesh, sync_by_peer: Mapping[str, SyncView]) -> dict[s
         "meshlb_links_opened": counters.links_opened,
         "meshlb_links_closed": counters.links_closed,
         "meshlb_tables_pulled": counters.pulls_started,
+        "meshlb_pins_direct": counters.direct_pins,
         "meshlb_pins_pulled": counters.pins_pulled,
         "meshlb_tables_served": counters.pulls_served,
         "meshlb_tables_compared": counters.comparisons,

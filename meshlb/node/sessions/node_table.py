@@ -6,6 +6,8 @@ health and load, so a claim first passes the parts of the node that do:
     a shared key (a room) ─▶ `RoomWaits` ─▶ `SharedKeys` ─┐
     a failover ────────────▶ `PeerHealthChecks` ──────────┼─▶ `SessionBalancer` ─▶ `MemberTable`
     any other claim ──────────────────────────────────────┘
+
+A key that may need no claim (`meshlb.cluster.pins.direct`) goes straight to `MemberTable`.
 """
 
 from functools import partial
@@ -14,6 +16,7 @@ from meshlb.cluster.mesh import Mesh
 from meshlb.cluster.pins.interfaces import OnClaimed
 from meshlb.cluster.pins.stick_table import MemberTable
 from meshlb.core.affinity.pins.version_pins import pool_named_by
+from meshlb.core.pins.intents import CLAIMING, Method
 from meshlb.core.pins.pin import Pin, Proposal
 from meshlb.errors import NoQuorumError
 from meshlb.hooks import LateBound
@@ -87,8 +90,16 @@ class ClaimRouter:
             # Before a live session is moved, find out whether other nodes still reach its backend.
             on_checked = partial(self._on_move_checked, proposal, on_done)
             self._peer_health.check_move(proposal.pool, proposal.moved_from, on_checked)
+        elif (method := self._method_for(proposal)) is not CLAIMING:
+            self._table.claim_soon(proposal, on_done, method)
         else:
             self._balancer.claim(proposal, on_done)
+
+    def _method_for(self, proposal: Proposal) -> Method:
+        """Return how the key may be pinned without a claim; its backend is then final."""
+        pool = self._serving.plane.pools.get(proposal.pool)
+        # `least-sessions` needs the other nodes' counts of pins without delay.
+        return CLAIMING if pool is None or pool.counts_pins else pool.chooser.method_for(proposal)
 
     def _live_pin(self, proposal: Proposal) -> Pin | None:
         return self._table.look_up(proposal.key, self._mesh.clock.now())

@@ -34,6 +34,7 @@ from meshlb.store.pins.pin_journal import (
     PinRows,
     Rows,
 )
+from meshlb.store.pins.unlogged_frames import FRAMES_KEY, UnloggedFrames, frames_in
 from meshlb.wire.limits import RUN_PINS_MAX
 
 _log = structlog.get_logger(__name__)
@@ -50,6 +51,7 @@ class PinDatabase:
         must_drop_replaced: whether the next `write_batch` drops that set.
         metadata: the rows of the LMDB table `meta` about the last contact; see `set_metadata`.
         unsaved_metadata: those of them that have changed since the last commit.
+        unlogged_frames: the pins without a record that the journal has, and a checkpoint saves.
     """
 
     def __init__(self, environment: Environment, writer: BackgroundWriter, quota: PinQuota) -> None:
@@ -61,6 +63,7 @@ class PinDatabase:
         self.buckets = Buckets()
         self.must_drop_replaced = False
         self.unsaved_metadata: Rows = {}
+        self.unlogged_frames = UnloggedFrames()
 
     def load(self, transaction: Any) -> tuple[PinBatch, int]:
         """Load the LMDB tables and their journal.
@@ -77,6 +80,7 @@ class PinDatabase:
         try:
             generation, entries_needed = tables.load_journal_position(transaction, meta)
             batch, checksums = PinBatch.load(directory, generation)
+            batch.frames += frames_in(transaction.get(FRAMES_KEY, db=meta))
             # Names, counts and checksums from the journal take precedence over those in LMDB.
             names = dict(iter(transaction.cursor(self._names_table))) | batch.names
             self.names = NameNumbers.load(sorted(names.items()))
@@ -234,8 +238,9 @@ class PinDatabase:
             transaction.cursor(self._names_table).putmulti(batch.names.items())
             self.tables.put_journaled_counts(transaction, batch.counts)
             tables.save_journal_position(transaction, self._meta_table, generation)
-        if metadata := batch.metadata | self.unsaved_metadata:
-            transaction.cursor(self._meta_table).putmulti(metadata.items())
+        frames = {FRAMES_KEY: self.unlogged_frames.packed()}
+        metadata = batch.metadata | self.unsaved_metadata | frames
+        transaction.cursor(self._meta_table).putmulti(metadata.items())
         self.tables.save(transaction, self.names, self.buckets, without=self._quota.checksums)
         self.tables.put(transaction, batch.pins | rows)
 

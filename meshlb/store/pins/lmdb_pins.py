@@ -14,6 +14,9 @@ pin passes three stages, and a read searches them in this order, after a cache (
     after `commit`        it is in the write-ahead journal (`pin_journal`), and in its batch
     after a checkpoint    it is in LMDB (`checkpoints`, `database`)
 
+A pin that was made without a claim is `unlogged` before all that, for up to a second; see
+`unlogged_frames`.
+
 Whatever the journal cannot take goes directly to LMDB while the caller waits: a commit after a
 failed write or with freed name numbers, the end of a peer's copy, `close`, and all commits before
 `allow_journal`.
@@ -45,7 +48,7 @@ import threading
 import time
 from bisect import bisect_right, insort
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from functools import partial
 from itertools import chain, islice
 from pathlib import Path
@@ -57,7 +60,7 @@ from meshlb.bounded import RecentCache, cache_key
 from meshlb.core.pins.digest import bucket_of
 from meshlb.core.pins.pin import MS_PER_S, Pin
 from meshlb.core.pins.quota import PinQuota, records_max
-from meshlb.errors import StoreError
+from meshlb.errors import StoreError, WireError
 from meshlb.hooks import LateBound, Notification
 from meshlb.model import BackendId, BackendName, PoolName, SessionKey
 from meshlb.net.containment import fatal
@@ -91,6 +94,7 @@ from meshlb.store.pins.pin_journal import (
     PinRows,
 )
 from meshlb.store.pins.stored_contact import StoredContact
+from meshlb.store.pins.unlogged_frames import pins_in
 from meshlb.wire.limits import RUN_PINS_MAX
 
 CACHED_PINS_MAX: Final = 65_536
@@ -184,6 +188,7 @@ class LmdbPins:
         tombstone_keeper: the cluster; it has to be bound before a sweep.
         on_provisional: called with the key of each live pin that a sweep finds to be provisional,
             that is, not yet agreed on by the cluster.
+        unlogged: the pins that `get` returns, but that are in no checksum or scan until a `put`.
         names: the numbers that stand for names in records.
         quota: the limit of records on disk, and the pins beyond it, which stay in memory.
         buckets: the checksums of the table's key ranges.
@@ -218,6 +223,7 @@ class LmdbPins:
         self.environment = Environment(
             data_dir, owner=owner, map_bytes=map_bytes, is_durable=is_durable
         )
+        self.unlogged: dict[SessionKey, Pin] = {}
         self._uncommitted = UncommittedPins()
         self._cache: RecentCache[SessionKey, Pin] = RecentCache(CACHED_PINS_MAX)
         self._absent_keys: set[SessionKey] = set()
@@ -267,11 +273,22 @@ class LmdbPins:
             database.recount(batch)
         batch.flushed_count = batch.entry_count
         self._count_records()
+        self._restore_unlogged(batch.frames)
         self._end_journal()
+        self.commit()
         for page in rewritten_version_pins(self.names, partial(self.search, None)):
             for key, pin in page:
                 self.put(key, pin)
             self.commit()
+
+    def _restore_unlogged(self, frames: Sequence[bytes]) -> None:
+        """Put the pins that a crash has kept from becoming records. They are provisional."""
+        try:
+            for key, pin in pins_in(frames):
+                if self.get(key) is None:
+                    self.put(key, pin)
+        except WireError:
+            _log.error("ignored damaged pins of the last second before a crash")
 
     def _reopen_tables(self) -> None:
         self._database.reopen()
@@ -305,7 +322,12 @@ class LmdbPins:
         pin = self._cache.current.get(key)  # Most cache hits need only this one look-up.
         if pin is not None or key in self._absent_keys:
             return pin
-        return self._cache.get(key) or self._uncommitted.get(key) or self._read(key)
+        return (
+            self.unlogged.get(key)
+            or self._cache.get(key)
+            or self._uncommitted.get(key)
+            or self._read(key)
+        )
 
     def _read(self, key: SessionKey) -> Pin | None:
         """Return the committed record of `key`, or else its pin in memory beyond the disk quota."""
@@ -383,14 +405,15 @@ class LmdbPins:
 
     def __len__(self) -> int:
         """The number of live pins, without tombstones and pins that the sweep has found expired."""
-        return len(self._database.tables.counts) + self.quota.counts.total()
+        return len(self._database.tables.counts) + self.quota.counts.total() + len(self.unlogged)
 
     def counts(self) -> dict[BackendId, int]:
         """Return the number of live pins of each backend."""
-        return dict(Counter(self._database.tables.counts.all()) + self.quota.counts)
+        unlogged = Counter((pin.pool, pin.backend) for pin in self.unlogged.values())
+        return dict(Counter(self._database.tables.counts.all()) + self.quota.counts + unlogged)
 
     def count_at(self, backend: BackendId) -> int:
-        """Return the number of live pins of one backend."""
+        """Return the number of live pins of one backend, without the unlogged ones."""
         return self._database.tables.counts.of(backend) + self.quota.counts[backend]
 
     @property
@@ -400,8 +423,30 @@ class LmdbPins:
 
     # Writing -----------------------------------------------------------------------------
 
+    def add_unlogged(self, pins: Mapping[SessionKey, Pin], frame: bytes) -> bool:
+        """Add unlogged pins of keys without a record, and write `frame`, which has them.
+
+        Return False, and add nothing, if the journal cannot take them or disk space is short.
+        """
+        if self.degraded or self.quota.is_half_full or not self._journal.append_frame(frame):
+            return False
+        self._database.unlogged_frames.frames.append((frame, tuple(pins)))
+        self.unlogged |= pins
+        self._absent_keys.difference_update(pins)
+        return True
+
+    def borrow(self, key: SessionKey, pin: Pin) -> None:
+        """Add a peer's unlogged pin, of a key without a record, in memory only."""
+        self.unlogged[key] = pin
+        self._absent_keys.discard(key)
+
     def put(self, key: SessionKey, pin: Pin) -> None:
         """Store `pin` as the record of `key`. Reads see it at once; `commit` makes it durable."""
+        if self.unlogged and (unlogged := self.unlogged.pop(key, None)) is not None:
+            self._absent_keys.add(key)
+            if unlogged.backend != pin.backend:
+                self.put(key, unlogged)  # Replacing a record ends the decisions that follow it.
+
         # `old_pin` is the key's present record, unless that is in memory beyond the disk quota.
         # `counted_pin` is the same, but None if the record is flagged as expired.
         old_pin = counted_pin = self._cache.get(key) or self._uncommitted.get(key)
@@ -529,6 +574,7 @@ class LmdbPins:
             return
 
         self._uncommitted.clear()
+        self._database.unlogged_frames.drop_committed(self.unlogged)
         if self.degraded is not None:
             self._recover()
         if not to_tables and self._journal.needs_checkpoint():
@@ -785,6 +831,7 @@ class LmdbPins:
         self._count_records()
         self._cache = RecentCache(CACHED_PINS_MAX)
         self._absent_keys = set()
+        self.unlogged.clear()
         self._sweep.restart()
 
     def abandon_copy(self, copy: tables.TableSet) -> None:
@@ -942,6 +989,9 @@ class LmdbPins:
             self._is_open = False
             self._writer.finish()
             self._retry_at = 0.0  # A degraded store makes a last attempt to write.
+            for key, pin in list(self.unlogged.items()):
+                self.put(key, pin)
+            self._database.unlogged_frames.frames.clear()
             if self._journal.batch.generation or self._database.unsaved_metadata:
                 self.force_commit(ends_journal=True)
             self.commit()

@@ -9,7 +9,7 @@ applied to tables that have it already:
     pins       session key: pin as in `packing`, or nil if the record was removed
     names      rows of the LMDB table `names`
     counts     rows of the LMDB table `counts`
-    metadata   rows of the LMDB table `meta`
+    metadata   rows of the LMDB table `meta`, or a frame of pins (see `unlogged_frames`)
     checksums  number of a bucket (a range of keys): its checksum
     flushed    how many entries were on the disk when this one was written
 
@@ -42,6 +42,7 @@ from meshlb.store.journal import (
     numbered_entries,
 )
 from meshlb.store.pins.sorted_keys import SortedKeys
+from meshlb.store.pins.unlogged_frames import FRAME_KEY
 
 BATCH_PINS_MIN = 8_192
 BATCH_PINS_MAX: Final = 262_144
@@ -94,6 +95,7 @@ class PinBatch:
         generation: the id of that generation; empty if no journal is in use.
         pins, names, counts, metadata: the rows that LMDB lacks; the last are those of the table
             `meta`.
+        frames: the frames of unlogged pins that `load` has found.
         entry_count: how many entries were written to the journal.
         flushed_count: how many of those entries are known to be on the disk.
         checkpointed_upto: the last key that the checkpoint has written to LMDB; None until it
@@ -106,6 +108,7 @@ class PinBatch:
         self.names: Rows = {}
         self.counts: Rows = {}
         self.metadata: Rows = {}
+        self.frames: list[bytes] = []
         self.entry_count = self.flushed_count = 0
         self.checkpointed_upto: bytes | None = None
         self._sorted_keys = SortedKeys()
@@ -130,6 +133,8 @@ class PinBatch:
         for number, payload in numbered_entries(directory, generation):
             pins, names, counts, metadata, checksums, flushed = unpack_entry(payload)
             if number == batch.entry_count:
+                if FRAME_KEY in metadata:
+                    batch.frames.append(metadata.pop(FRAME_KEY))
                 batch._add(pins, names, counts, metadata)
                 all_checksums |= checksums
             # Entries after a gap are ignored, unless they show that the lost one had been flushed.
@@ -143,6 +148,14 @@ class PinBatch:
         if not journal.has_space_for(len(payload)) or journal.write(payload) is not None:
             return False
         self._add(*rows)
+        return True
+
+    def append_frame(self, journal: Journal, frame: bytes) -> bool:
+        """Write an entry with a frame of unlogged pins to `journal`; return False on failure."""
+        payload = _packer.pack(({}, {}, {}, {FRAME_KEY: frame}, {}, self.flushed_count))
+        if not journal.has_space_for(len(payload)) or journal.write(payload) is not None:
+            return False
+        self.entry_count += 1
         return True
 
     def _add(self, pins: PinRows, names: Rows, counts: Rows, metadata: Rows) -> None:
@@ -249,6 +262,15 @@ class PinJournal:
         # During a switch, each commit goes to both files.
         next_file = self._files[journal_file_of(next_batch.generation)]
         return next_batch.append(next_file, rows, checksums)
+
+    def append_frame(self, frame: bytes) -> bool:
+        """Write a frame of unlogged pins, as `append` writes rows."""
+        for batch in (self.batch, self.next_batch):
+            if batch is not None:
+                file = self._files.get(journal_file_of(batch.generation))
+                if file is None or not batch.append_frame(file, frame):
+                    return False
+        return True
 
     def needs_checkpoint(self) -> bool:
         """Return whether a checkpoint, which writes the batch to LMDB, is under way or due."""

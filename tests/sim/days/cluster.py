@@ -7,6 +7,7 @@ clocks by which pins expire jump ahead, and each process does the periodic work 
 import math
 from collections.abc import Iterator
 from copy import deepcopy
+from functools import partial
 from itertools import permutations
 from typing import Any
 
@@ -177,6 +178,10 @@ class Cluster:
     def deliver(self) -> None:
         """Let the members commit their news, and tell each other."""
         self._run(DELIVERY_S)
+        for process in self._processes():
+            if process.store.unlogged:  # Waiting for the next digest would take much longer.
+                process.act(partial(process.pins.direct.catch_up, lambda: None))
+                self._run(DELIVERY_S)
 
     def skip_to(self, at: float) -> None:
         """Let the time pass until `at`."""

@@ -98,7 +98,8 @@ class Pool:
         """Let the world run until the cluster has answered a claim."""
         process = self._process
         answers: list[Any] = []
-        process.act(lambda: process.table.claim_soon(proposal, answers.append))
+        method = self.chooser.method_for(proposal)
+        process.act(lambda: process.table.claim_soon(proposal, answers.append, method))
         is_answered = process.world.pass_time(CLAIM_S_MAX, lambda: bool(answers))
         assert is_answered, "a claim was not answered"
         assert isinstance(answers[0], Pin)

@@ -11,10 +11,13 @@ from types import SimpleNamespace
 from typing import Any, Protocol
 
 from meshlb.core.affinity.backend_chooser import BackendChooser
+from meshlb.core.affinity.balancer import Placement
 from meshlb.core.affinity.cookies.cookie import CookieSealer
-from meshlb.core.affinity.decision import Decision
+from meshlb.core.affinity.decision import Decision, propose_pin
 from meshlb.core.affinity.keys.session_key import KeyRule
+from meshlb.core.pins.intents import CLAIMING
 from meshlb.core.pins.pin import Choice, Pin, Proposal
+from meshlb.core.protocols.http.request import RequestParser
 from meshlb.model import (
     BackendName,
     BackendState,
@@ -87,15 +90,17 @@ class AnyOf:
 class Proxy:
     """What one process knows of its backends, and its chooser."""
 
-    def __init__(self, process: Process, rng: Random, down: set[str], ttl_s: float) -> None:
+    def __init__(self, process: Process, rng: Random, down: set[str], plan: Plan) -> None:
         self.process = process
+        self._is_direct = plan.is_direct
+        ttl_s = plan.ttl_s
         self.backends = {
             BackendName(b): SimBackend(BackendName(b), b not in down) for b in BACKENDS
         }
         for override in process.overrides.all():
             self._override(override)
         process.on_override = self._override
-        self.by_address, self.by_cookie = (
+        self.by_address, self.by_cookie, self.by_id = (
             BackendChooser(
                 POOL,
                 rules=[rule],
@@ -105,10 +110,12 @@ class Proxy:
                 sealer=CookieSealer([SECRET], pool=POOL, name=COOKIE),
                 key_secret=SECRET,
                 random_bytes=rng.randbytes,
+                hashes_keys=plan.is_direct,
             )
             for rule in (
                 KeyRule(StickyBy.SOURCE_IP, "", ttl_s),
                 KeyRule(StickyBy.COOKIE, COOKIE, ttl_s),
+                KeyRule(StickyBy.APP_COOKIE, "id", ttl_s),
             )
         )
 
@@ -119,7 +126,8 @@ class Proxy:
             proposal.key, process.table_now()
         ):
             proposal = replace(proposal, backend=self.by_address.balancer.choose_by_hash(proposal))
-        process.claim(proposal, answered)
+        method = self.by_address.method_for(proposal) if self._is_direct else CLAIMING
+        process.claim(proposal, answered, method)
 
     def _override(self, override: BackendOverride) -> None:
         self.backends[override.backend].override = override.state
@@ -141,7 +149,7 @@ class Clients:
 
     def _started(self, process: Process) -> None:
         rng = Random(self._rng.getrandbits(64))
-        self._proxies[process.name] = Proxy(process, rng, self._down, self._plan.ttl_s)
+        self._proxies[process.name] = Proxy(process, rng, self._down, self._plan)
 
     # What happens ------------------------------------------------------------------------
 
@@ -158,6 +166,12 @@ class Clients:
                 process.act(lambda: self._request(proxy, step.key))
             case "cookie":
                 process.act(lambda: self._cookie(proxy, step.key))
+            case "login" | "issue":
+                process.act(lambda: self._issue(proxy, step))
+            case "return":
+                process.act(lambda: self._return(proxy, step))
+            case "favour":
+                process.act(lambda: self._favour(proxy, step.key))
             case "unpin":
                 process.act(lambda: self._unpin(proxy, step.key))
 
@@ -167,6 +181,8 @@ class Clients:
             self._down.add(fault.backend)
             self._noticed(fault.backend)
             self._world.after(fault.for_s, self._recover, fault.backend)
+        elif fault.kind == "reload" and fault.host in self._proxies:
+            self._proxies[fault.host].backends[BackendName(fault.backend)].weight = fault.count
         elif fault.kind == "override" and self._mesh.hosts[fault.host].running is not None:
             proxy = self._proxies[fault.host]
             name, state = BackendName(fault.backend), BackendState(fault.state)
@@ -211,6 +227,43 @@ class Clients:
         now = proxy.process.table_now()
         decision = proxy.by_address.route(None, _address(number), now)
         self._obtain(proxy, proxy.by_address, decision, set(), lambda: None)
+
+    def _favour(self, proxy: Proxy, number: int) -> None:
+        """A key is claimed with another backend than that of its hash, as for an old proxy."""
+        favoured = Placement(favoured=self._rng.choice(list(proxy.backends.values())))
+        now = proxy.process.table_now()
+        decision = proxy.by_address.route(None, _address(number), now, favoured)
+        self._obtain(proxy, proxy.by_address, decision, set(), lambda: None)
+
+    def _issue(self, proxy: Proxy, step: Step) -> None:
+        """A backend issues a cookie, or a key of the hashed kind; its client soon comes back."""
+        chooser = proxy.by_id if step.kind == "login" else proxy.by_address
+        (rule,) = chooser.routing_rules
+        key = chooser.hasher.hash(rule, _address(step.key))
+        backend = BackendName(self._rng.choice(BACKENDS))
+        proposal = propose_pin(POOL, rule, key, backend, is_issued=True)
+
+        def come_back(host: NodeName) -> None:
+            if (process := self._mesh.hosts[host].running) is not None:
+                there = self._proxies[host]
+                process.act(lambda: self._return(there, step))
+
+        def responded(pin: Pin) -> None:
+            if any(other.kind == "return" and other.key == step.key for other in self._plan.steps):
+                return
+            for host in self._rng.sample(self._plan.hosts, 2):
+                delay_s = self._rng.random() * self._rng.choice((0.0, 0.002, 0.3, 4.0))
+                if host != self._plan.witness:
+                    self._world.after(delay_s, come_back, host)
+
+        self._ask(proxy, Decision(None, rule, key, proposal=proposal), responded)
+
+    def _return(self, proxy: Proxy, step: Step) -> None:
+        chooser = proxy.by_address if step.kind == "issue" else proxy.by_id
+        value = _address(step.key)
+        head = RequestParser().parse(b"GET / HTTP/1.1\r\nHost: a\r\nCookie: id=%b\r\n\r\n" % value)
+        decision = chooser.route(head, value, proxy.process.table_now())
+        self._obtain(proxy, chooser, decision, set(), lambda: None)
 
     def _cookie(self, proxy: Proxy, number: int) -> None:
         kept = self._cookies.get(number)

@@ -3,7 +3,7 @@
 Owns what survives: what was committed outlives the process, what was only put does not.
 """
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING
 
 from meshlb.core.pins.pin import Pin
@@ -48,6 +48,8 @@ class Disk(dict[SessionKey, Pin]):
         self.overrides = File[tuple[BackendOverride, ...]]()
         self.votes = votes.Disk()
         """Who votes, as this host knows it."""
+        self.unlogged: dict[SessionKey, Pin] = {}
+        """The pins that are only in the journal's frames."""
 
     is_failing = False
     """Whether commits of pins fail, so that the process continues from memory."""
@@ -63,6 +65,7 @@ class Disk(dict[SessionKey, Pin]):
 
     def lose(self) -> None:
         self.clear()
+        self.unlogged.clear()
         self.keyring = File()
         self.overrides = File()
         self.votes = votes.Disk()
@@ -84,6 +87,8 @@ class Store(DictStore):
         self._process = process
         self._is_degraded = False
         self._uncommitted: dict[SessionKey, Pin] = {}
+        disk.update({key: pin for key, pin in disk.unlogged.items() if key not in disk})
+        disk.unlogged.clear()
         for key, pin in disk.items():
             pack(pin, self.names)  # which gives its names their numbers
             super().put(key, pin)
@@ -91,6 +96,14 @@ class Store(DictStore):
     def is_written(self, key: SessionKey) -> bool:
         """Whether what is known of a key would survive the process."""
         return key not in self._uncommitted or self._is_degraded
+
+    def add_unlogged(self, pins: Mapping[SessionKey, Pin], frame: bytes) -> bool:
+        if self._disk.is_failing:
+            return False
+        self._process.crash_point("journal")
+        self._disk.unlogged |= pins
+        self._process.watcher.pinned_directly(self._process, pins)
+        return super().add_unlogged(pins, frame)
 
     def put(self, key: SessionKey, pin: Pin) -> None:
         self._process.watcher.wrote(self._process, key, self.get(key), pin)
@@ -103,6 +116,8 @@ class Store(DictStore):
         if self._uncommitted and not self._is_degraded:
             self._process.crash_point("commit")
             self._disk.update(self._uncommitted)
+            for key in self._uncommitted:
+                self._disk.unlogged.pop(key, None)
             written, self._uncommitted = self._uncommitted, {}
             self._process.watcher.committed(self._process, written)
             self._process.crash_point("committed")

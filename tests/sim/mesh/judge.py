@@ -4,7 +4,7 @@ Owns: the invariants that can be told while a run goes on. The first violation e
 must hold at the end is `settle`.
 """
 
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 
 from meshlb.core.membership.events import Effect, MemberChanged
@@ -22,6 +22,7 @@ from meshlb.wire.messages import (
     ReplicateAnswer,
     Verdict,
 )
+from tests.sim.mesh.direct import DirectSessions
 from tests.sim.mesh.history import History, Identity, identity
 from tests.sim.mesh.mesh import SimMesh
 from tests.sim.mesh.ports import Datagram
@@ -95,6 +96,7 @@ class Judge:
         """Judge this mesh."""
         self.mesh = mesh
         self.history = History(mesh)
+        self.direct = DirectSessions(mesh, self.history)
 
     def fail(self, invariant: int, told: str) -> None:
         """End the run."""
@@ -137,6 +139,9 @@ class Judge:
         met = len(process.membership.members())
         if rank is Rank.QUORATE and 2 * met <= len(self.mesh.plan.hosts):
             self.fail(8, f"{process.name} makes an agreed pin, and has met {met} hosts")
+
+    def pinned_directly(self, process: Process, pins: Mapping[SessionKey, Pin]) -> None:
+        self.direct.made(process, pins)
 
     def committed(self, process: Process, records: dict[SessionKey, Pin]) -> None:
         self.history.committed(process, records)
@@ -306,8 +311,10 @@ class Judge:
         idle_s = self.history.use(key, pin)
         if idle_s > self.history.idle_s_max():
             self.fail(9, f"{process.name} answered {key[:3].hex()} with {pin}, idle for {idle_s}")
+        if contradiction := self.direct.answered(process, key, pin):
+            self.fail(21, contradiction)
         contradiction = self.history.confirm(process, key, pin)
-        if contradiction:
+        if contradiction and key not in self.direct.split:
             self.fail(4, contradiction)
 
     def unpinned(self, process: Process, key: SessionKey) -> None:

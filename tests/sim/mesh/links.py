@@ -54,6 +54,7 @@ class Owner(Protocol):
     keys: ClusterKeys
     versions: Versions
     secret: str
+    quiet_links: Any
 
     def act(self, call: Callable[[], None]) -> None:
         """Call it in the process: later if that stands still, never if it is gone."""
@@ -194,7 +195,7 @@ class SimLinks:
     ) -> None:
         """`listening`: whose links are at an address; True: a host without a node, False: none."""
         self._owner = owner
-        self._pipes = pipes
+        self.pipes = pipes
         self._listening = listening
         self._by_name: dict[NodeName, SimLink] = {}
         self._dialling: dict[Address, int] = {}
@@ -206,6 +207,11 @@ class SimLinks:
 
     def all(self) -> tuple[SimLink, ...]:
         return tuple(self._by_name.values())
+
+    def owner_at(self, address: Address) -> Any:
+        """Return the process that listens at `address`, or None."""
+        there = self._listening(address)
+        return there._owner if isinstance(there, SimLinks) else None
 
     def set_keyring(self, keyring: Keyring) -> None:
         """Nothing is sealed."""
@@ -226,7 +232,7 @@ class SimLinks:
         if address in self._dialling:
             return
         attempt = self._dialling[address] = next(self._attempts)
-        world, network, me = self._pipes.world, self._pipes.network, self._owner.me.name
+        world, network, me = self.pipes.world, self.pipes.network, self._owner.me.name
         there = self._listening(address)
         if isinstance(there, SimLinks):
             host = there._owner.me.name
@@ -273,10 +279,10 @@ class SimLinks:
         beyond.on_frame = lambda step: there._owner.act(
             lambda: there._hear(beyond, step, lambda: there._answer(beyond, step))
         )
-        self._pipes.connect(here, beyond)
+        self.pipes.connect(here, beyond)
         self._ends[here] = None
         there._ends[beyond] = None
-        world = self._pipes.world
+        world = self.pipes.world
         world.after(HANDSHAKE_TIMEOUT_S, lambda: self._give_up(here))
         world.after(HANDSHAKE_TIMEOUT_S, lambda: there._give_up(beyond))
         here.send(
@@ -373,14 +379,15 @@ class SimLinks:
             ended.close("replaced")
             if ended is link:  # type: ignore[comparison-overlap]  # alike
                 return
+            self._owner.quiet_links.close_links_with(link.name)
         self._by_name[link.name] = link
         act = self._owner.act
         end.on_frame = lambda frame: act(lambda: self._deliver(link, frame))
         end.on_close = lambda is_silence: act(
             lambda: link.close("silent" if is_silence else "hung-up")
         )
-        link.on_closed = lambda: self._pipes.world.at(
-            self._pipes.world.now, lambda: act(lambda: self._finish(link))
+        link.on_closed = lambda: self.pipes.world.at(
+            self.pipes.world.now, lambda: act(lambda: self._finish(link))
         )
         self._owner.note_link(link.name)
         self._owner.dispatcher.on_link_opened(link)
@@ -394,4 +401,5 @@ class SimLinks:
         self._ends.pop(link.end, None)
         if self._by_name.get(link.name) is link:
             del self._by_name[link.name]
+            self._owner.quiet_links.close_links_with(link.name)
             self._owner.dispatcher.on_link_closed(link)

@@ -88,6 +88,8 @@ class Stream:
         one.stream = other.stream = self
         one.heard_at = other.heard_at = pipes.world.now
         self._pipes = pipes
+        self.is_graceful = False
+        """Whether closing an end never becomes a reset."""
         self._hung_up: End | None = None
         """The end that is to hear of the other's close, once it can."""
 
@@ -153,7 +155,7 @@ class Stream:
         network, world = self._pipes.network, self._pipes.world
         if not to.is_open or not network.passes(to.other.host, to.host):
             return
-        if not self.is_lucky():  # a reset: what is under way is lost
+        if not (self.is_graceful or self.is_lucky()):  # a reset: what is under way is lost
             at = world.now + network.segment_delay(to.other.host, to.host)
         else:
             at = max(to.arrives_at, world.now + network.segment_delay(to.other.host, to.host))

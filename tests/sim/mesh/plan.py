@@ -16,6 +16,7 @@ from tests.sim.network import Impairment, Way
 Kind = Literal[
     "crash", "pause", "cut", "weather", "slow", "reset", "leave", "join", "backend", "override",
     "replay", "leap", "blackout", "recreate", "estrange", "narrow", "lossy", "disk", "resign",
+    "reload",
 ]  # fmt: skip
 
 BACKENDS = ("s1", "s2", "s3", "s4")
@@ -79,7 +80,7 @@ class Step:
     """Something that a client or an operator asks of one node."""
 
     at: float
-    kind: Literal["request", "cookie", "unpin"]
+    kind: Literal["request", "cookie", "unpin", "login", "issue", "return", "favour"]
     host: NodeName
     key: int
 
@@ -147,6 +148,8 @@ class Plan:
     """What it tries, where it is drawn for one thing."""
     is_strict: bool = False
     sites: Sites | None = None
+    is_direct: bool = False
+    """Whether the pool hashes its keys, and pins those that it may without a claim."""
 
 
 def draw_plan(seed: int, *, nodes: int | None = None, steps: int | None = None) -> Plan:

@@ -6,7 +6,7 @@ clients are, what faults are planned, what must hold.
 """
 
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from hashlib import blake2b
 from random import Random
 from types import SimpleNamespace
@@ -27,6 +27,7 @@ from meshlb.core.consensus.agreement import Agreement
 from meshlb.core.fitness.checks import Check, Reading
 from meshlb.core.membership.events import Effect as SwimEffect
 from meshlb.core.membership.timings import Timings
+from meshlb.core.pins.intents import CLAIMING, Method
 from meshlb.core.pins.log import ReplicationLog
 from meshlb.core.pins.pin import Pin, Proposal
 from meshlb.counters import MeshCounters
@@ -46,6 +47,7 @@ from tests.sim.loop import SimLoop
 from tests.sim.mesh.disk import Disk, Store
 from tests.sim.mesh.links import SimLinks, SimStreams
 from tests.sim.mesh.ports import Datagram, Post, SimPort
+from tests.sim.mesh.quiet_links import SimQuietLinks
 from tests.sim.mesh.watched import WatchedClaims, WatchedMembership
 from tests.sim.values.disk import Commits
 from tests.sim.world import World
@@ -71,6 +73,7 @@ class Watcher(Protocol):
     """Sees what processes do, and says what must not be."""
 
     def wrote(self, process: Process, key: SessionKey, old: Pin | None, new: Pin) -> None: ...
+    def pinned_directly(self, process: Process, pins: Mapping[SessionKey, Pin]) -> None: ...
     def committed(self, process: Process, records: dict[SessionKey, Pin]) -> None: ...
     def said(self, process: Process, peer: NodeName, message: Message) -> None: ...
     def left(self, process: Process, messages: tuple[Message, ...]) -> None: ...
@@ -120,6 +123,7 @@ class Process:
         self._suspended_s = 0.0
         self._wall_at_start = 1_700_000_000.0 + world.now + wall_skew_s
         self._inbox: deque[Callable[[], None]] = deque(maxlen=INBOX_MAX)
+        self._overdue: deque[Callable[[], None]] = deque()
         self._kill_in: int | None = None
         self.on_killed: Callable[[], None] = lambda: None
         self.on_resume: Callable[[], None] = lambda: None
@@ -135,6 +139,7 @@ class Process:
         )
         self.store = Store(disk, self)
         self.streams = SimStreams(self, is_coded=is_coded)
+        self.quiet_links = SimQuietLinks(self)
         self.counters = MeshCounters()
         self.overrides = bare_overrides(name, disk.overrides)  # type: ignore[arg-type]  # alike
         self.keys = bare_keys(
@@ -157,7 +162,7 @@ class Process:
     ) -> None:
         self.log = ReplicationLog(self.me.boot_id)
         self.pins = ReplicatedPins(
-            LocalTable(self.name, self.store, self.streams, self.counters),
+            LocalTable(self.name, self.store, self.streams, self.counters, self.quiet_links),
             log=self.log,
             loop=self.loop,
             now=self.table_now,
@@ -318,6 +323,7 @@ class Process:
         """The end, whatever it was doing."""
         self.is_running = False
         self.links.die(is_power_lost=is_power_lost)
+        self.quiet_links.die(is_power_lost=is_power_lost)
 
     def pause(self) -> None:
         """Stand still; what arrives waits."""
@@ -336,8 +342,14 @@ class Process:
             firsts.append(lambda: self.dispatcher.on_lag(stood_still_s))
         self._rng.shuffle(firsts)
         place = self._rng.randrange(len(waiting) + 1) if self._rng.random() < 0.3 else 0
-        for call in [*waiting[:place], *firsts, *waiting[place:]]:
-            self.act(call)
+        self._overdue += [*waiting[:place], *firsts, *waiting[place:]]
+        while self._overdue:
+            self.act(self._overdue.popleft())
+
+    def handle_waiting(self) -> None:
+        """Handle, within the current step, what has arrived while this process stood still."""
+        while self._overdue:
+            self._overdue.popleft()()
 
     # Links and upkeep --------------------------------------------------------------------
 
@@ -389,9 +401,13 @@ class Process:
 
     # Claims ------------------------------------------------------------------------------
 
-    def claim(self, proposal: Proposal, answered: Callable[[Pin], None]) -> None:
+    def claim(
+        self, proposal: Proposal, answered: Callable[[Pin], None], method: Method = CLAIMING
+    ) -> None:
         """As `StickTable.claim`; `answered` is called once the process has done its step."""
-        self.pins.claim_soon(proposal, lambda pin: self._answers.append((answered, pin)))
+        self.pins.direct.claim_soon(
+            proposal, method, lambda pin: self._answers.append((answered, pin))
+        )
 
     # Leaving -----------------------------------------------------------------------------
 

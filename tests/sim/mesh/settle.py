@@ -58,6 +58,8 @@ def _queue_unrest(process: Process, processes: list[Process]) -> str:
     pins = process.pins
     if pins.claims.claims_waiting:
         return f"has {pins.claims.claims_waiting} claims waiting"
+    if process.store.unlogged:
+        return f"has {len(process.store.unlogged)} unlogged pins"
     if pins.claims.missing_markers:
         return f"waits for the markers of {sorted(pins.claims.missing_markers)}"
     if pins.replication.gaps:
@@ -105,8 +107,10 @@ def check_end(mesh: SimMesh, judge: Judge) -> None:
     """Invariants 5, 8 and 13, when the mesh is at rest."""
     process = mesh.keepers()[0]
     for key, pins in judge.history.confirmed.items():
-        for confirmed in pins.values():
+        for confirmed in () if key in judge.direct.split else pins.values():
             _check_kept(mesh, judge, process, key, confirmed)
+    if lost := judge.direct.lost(process):
+        judge.fail(21, lost)
     if not any(fault.is_disk_lost for fault in mesh.log):
         for key in judge.history.unpinned:
             _check_unpinned(judge, process, key)

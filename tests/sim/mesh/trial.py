@@ -38,6 +38,7 @@ class Result:
     digest: str = ""
     steps: int = 0
     answers: int = 0
+    direct_pins: int = 0
     rest_s: float = 0.0
     explained: list[str] = field(default_factory=list)
     lines: list[str] = field(default_factory=list)
@@ -90,6 +91,7 @@ class Trial:
         result.digest = self.world.trace_digest()
         result.steps = self.world.steps
         result.answers = self.judge.answers
+        result.direct_pins = len(self.judge.direct.pins)
         result.explained = self.history.explained
         result.lines = self.world.lines
         return result

@@ -10,7 +10,7 @@ from typing import Final, Literal
 
 from meshlb.model import Address, NodeName
 from meshlb.wire.versions import OUR_VERSIONS, Feature
-from tests.sim.mesh.plan import FIRST_FAULT_S, Fault, Names, Plan
+from tests.sim.mesh.plan import BACKENDS, FIRST_FAULT_S, Fault, Names, Plan, Step
 
 FIRST_S: Final = 6.0
 """By then all are in sync, and some sessions have begun."""
@@ -25,7 +25,8 @@ Direction = Literal["up", "down"]
 """From the last release to today's program, or back."""
 
 LAST_RELEASE: Final = replace(
-    OUR_VERSIONS, features=OUR_VERSIONS.features & ~(Feature.MOVES | Feature.BLOCKS)
+    OUR_VERSIONS,
+    features=OUR_VERSIONS.features & ~(Feature.MOVES | Feature.BLOCKS | Feature.DIRECT_PINS),
 )
 """What 0.10.0 announces."""
 
@@ -43,6 +44,54 @@ def witnessed_plan(plan: Plan) -> Plan:
         witness=witness,
         faults=tuple(faults),
         replay=f"{plan.replay} WITNESS=1",
+    )
+
+
+def direct_plan(plan: Plan) -> Plan:
+    """`plan` with a steady flow of new sessions that need no claim, while the backends change.
+
+    Sessions begin just before each fault and change as well, where their pins are under way.
+    """
+    rng = Random(f"{plan.seed}/direct")
+    changes: list[Fault] = []
+    for _ in range(rng.choice((0, 1, 3, 6))):
+        at, backend = rng.uniform(FIRST_FAULT_S, plan.lasts_s), rng.choice(BACKENDS)
+        if plan.faults and rng.random() < 0.5:
+            at = rng.choice(plan.faults).at + rng.uniform(-0.3, 0.5)
+        if rng.random() < 0.5:
+            state = rng.choice(("up", "draining"))
+            host = rng.choice(plan.hosts)
+            changes.append(Fault(at, "override", host=host, backend=backend, state=state))
+        else:  # Each node gets another weight at its own time.
+            weight, spread_s = rng.randint(1, 4), rng.choice((0.002, 0.05, 2.0))
+            changes += [
+                Fault(
+                    at + rng.random() * spread_s, "reload", 0.0, host, backend=backend, count=weight
+                )
+                for host in plan.hosts
+            ]
+    faults = sorted((*plan.faults, *changes), key=lambda fault: fault.at)
+    times = [rng.uniform(1.0, plan.lasts_s) for _ in range(round(3 * plan.lasts_s))]
+    for fault in faults:
+        times += [fault.at + rng.choice((-0.3, -0.002, 0.002, 0.2)) * rng.random() for _ in "abc"]
+    rare = rng.choice(((), (), ("issue",), ("favour",)))
+    steps = list(plan.steps[::2])
+    for key, at in enumerate(times, 1_000):
+        kind = rng.choice(("request", "login") * 8 + rare)
+        steps.append(Step(at, kind, rng.choice(plan.hosts), key))
+        if kind in ("request", "favour"):
+            spread_s = rng.choice((0.0, 0.001, 0.01, 1.5))
+            steps += [
+                Step(at + rng.random() * spread_s, "request", host, key)
+                for host in rng.sample(plan.hosts, 2)
+            ]
+    return replace(
+        plan,
+        is_direct=True,
+        ttl_s=max(plan.ttl_s, 12.0),
+        faults=tuple(faults),
+        steps=tuple(sorted(steps, key=lambda step: step.at)),
+        replay=f"{plan.replay} DIRECT=1",
     )
 
 

@@ -33,7 +33,7 @@ RELEASED_FEATURES = 0b111111
 
 ADDED: dict[tuple[str, object], Feature] = {
     ("DelegateResult", value): Feature.ABSTENTION for value in range(4)
-}
+} | {("Way", value): Feature.DIRECT_PINS for value in range(4)}
 """Each later value, by the name of its enum, with the feature of the members that know it."""
 
 ADVICE = (

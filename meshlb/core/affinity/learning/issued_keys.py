@@ -197,7 +197,7 @@ class IssuedKeys[B: Routable]:
 
     def _pins_for(self, rule: KeyRule, value: bytes, key: SessionKey, backend: B) -> list[Proposal]:
         """Return the pin of `key` to `backend`, and for each split a version pin to this pool."""
-        proposals = [propose_pin(self._pool, rule, key, backend.name)]
+        proposals = [propose_pin(self._pool, rule, key, backend.name, is_issued=True)]
         # The client may reach another node before the first pin does.
         for split in self.splits:
             version_key = self._hasher.hash_for_split(split, rule, value)

@@ -1,0 +1,270 @@
+"""Sessions that begin without a claim, at real nodes that race, crash, hang and change."""
+
+import asyncio
+import itertools
+import signal
+from collections.abc import Callable, Iterator, Sequence
+from pathlib import Path
+
+import pytest
+
+from tests.fakes.certificates import Authority
+from tests.peers.conftest import StartMesh
+from tests.peers.harness import backends
+from tests.peers.harness.backends import Backend
+from tests.peers.harness.background import IsOver, in_background
+from tests.peers.harness.child import wait_until
+from tests.peers.harness.history import RELEASES, compiled
+from tests.peers.harness.http import Connection, fetch
+from tests.peers.harness.mesh import HEADER, Mesh, Node, Plan, new_secret
+from tests.peers.harness.network import Network
+from tests.peers.harness.place import LOOPBACK, Place
+from tests.peers.harness.ports import free_port
+from tests.peers.harness.race import Race
+from tests.peers.harness.upgrades import upgrade
+from tests.peers.harness.views import assert_one_answer_each, total, wait_agreed
+
+KEYS = 2_000
+LOGINS = 200
+RULES = ('{ by = "app-cookie", name = "JSESSIONID" }', HEADER)
+
+SERVER = """
+    server {{
+        listen {address}:{port} backlog=4096;
+        add_header X-Backend {name} always;
+        location / {{ return 200; }}
+        location /login {{
+            add_header X-Backend {name};
+            add_header Set-Cookie "JSESSIONID=$request_id; Path=/";
+            return 200;
+        }}
+    }}
+"""
+
+Sessions = dict[str, str]
+"""The backend of each cookie."""
+
+StartApp = Callable[..., Mesh]
+
+
+def start_servers(root: Path, place: Place = LOOPBACK) -> list[Backend]:
+    started = []
+    for name in ("s1", "s2", "s3"):
+        port = free_port()
+        server = SERVER.format(address=place.address, port=port, name=name)
+        started.append(backends.nginx_with(server, name, root, port, place))
+    backends.start(started)
+    return started
+
+
+@pytest.fixture
+def start_app(start_mesh: StartMesh, tmp_path: Path) -> StartApp:
+    servers = start_servers(tmp_path)
+    return lambda **options: start_mesh(backends=servers, sticky=RULES, balance="", **options)
+
+
+def direct_pins(*nodes: Node) -> float:
+    return sum(node.metric("meshlb_pins_direct_total") for node in nodes)
+
+
+async def log_in(node: Node, count: int) -> Sessions:
+    async with await Connection.open(node.door) as connection:
+        responses = [await connection.request("/login") for _ in range(count)]
+    return {response.cookie: response.backend for response in responses}
+
+
+async def backends_at(node: Node, sessions: Sessions) -> Sessions:
+    async with await Connection.open(node.door) as connection:
+        return {
+            cookie: (await connection.request(fields={"Cookie": cookie})).backend
+            for cookie in sessions
+        }
+
+
+def wait_direct(nodes: Sequence[Node], run=asyncio.run) -> None:
+    """Begin sessions of both kinds until each of `nodes` pins them without a claim."""
+    numbers = itertools.count()
+
+    def is_direct(node: Node) -> bool:
+        before = direct_pins(node)
+        run(log_in(node, 1))
+        run(fetch(node.door, fields={"X-Session": f"early-{before}-{next(numbers)}-{node.pid}"}))
+        return direct_pins(node) == before + 2
+
+    for node in nodes:
+        wait_until(lambda node=node: is_direct(node), f"{node.name} needs no claims")
+
+
+@pytest.mark.parametrize("kind", ["plain", "workers", "tls"])
+def test_a_login_is_known_at_once_at_every_node(start_app: StartApp, tmp_path: Path, kind: str):
+    options = {"workers": {"workers": 2}, "tls": {"authority": Authority(tmp_path)}}
+    nodes = start_app(**options.get(kind, {})).nodes
+    wait_direct(nodes)
+    before = direct_pins(*nodes)
+
+    async def visit(first: Node, second: Node) -> None:
+        for _ in range(LOGINS // 4):
+            session = await log_in(first, 1)
+            assert await backends_at(second, session) == session
+
+    for first, second in itertools.permutations(nodes, 2):
+        asyncio.run(visit(first, second))
+    assert direct_pins(*nodes) > before + LOGINS
+    wait_agreed(nodes)
+    assert total(nodes, "conflict") == 0
+
+
+def test_raced_keys_get_one_backend_while_backends_are_drained(start_app: StartApp) -> None:
+    mesh = start_app()
+    wait_direct(mesh.nodes)
+    race = Race(lambda: mesh.doors, at_once=3)
+
+    def keys(is_over: IsOver) -> Iterator[str]:
+        for number in itertools.takewhile(lambda n: n < KEYS or not is_over(), itertools.count()):
+            yield f"key-{number}"
+
+    def go_on() -> None:
+        before = direct_pins(*mesh.nodes)
+        wait_until(lambda: direct_pins(*mesh.nodes) > before + 50, "keys need no claims")
+
+    with in_background(lambda is_over: race.run(keys(is_over))):
+        for node, name in zip(mesh.nodes, ("s1", "s2", "s3"), strict=True):
+            for state in ("draining", "up"):
+                go_on()
+                path = f"/v1/pools/app/backends/{name}/state"
+                assert node.ask(path, method="PUT", body={"state": state})[0] == 200
+    assert len(race.answered) >= KEYS
+    assert_one_answer_each(race.answered, mesh.nodes)
+    assert total(mesh.nodes, "conflict") == 0
+
+
+@pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGSTOP], ids=["killed", "hung"])
+def test_the_last_logins_outlast_their_node(start_app: StartApp, number: signal.Signals) -> None:
+    victim, *others = start_app().nodes
+    wait_direct([victim])
+    before = direct_pins(victim)
+    sessions = asyncio.run(log_in(victim, LOGINS))
+    assert direct_pins(victim) > before
+    sessions |= asyncio.run(log_in(victim, 20))
+    victim.signal(number)
+    for node in others:
+        assert asyncio.run(backends_at(node, sessions)) == sessions
+
+
+def test_the_last_logins_outlast_their_machine(tmp_path: Path) -> None:
+    with Network() as network:
+        servers = start_servers(tmp_path, network.host())
+        hosts = [network.host() for _ in range(3)]
+        plan = Plan(backends=servers, sticky=RULES, balance="", secret=new_secret())
+        mesh = Mesh(tmp_path, plan, places=hosts)
+        mesh.start()
+        victim, *others = mesh.nodes
+        clients = network.host()
+
+        def run(coroutine):
+            with clients.entered():
+                return asyncio.run(coroutine)
+
+        wait_direct([victim], run)
+        sessions = run(log_in(victim, LOGINS))
+        victim.signal(signal.SIGSTOP)  # Nothing more is sent, not even the end of a stream.
+        network.unplug(hosts[0])
+        victim.kill()
+        for node in others:
+            assert run(backends_at(node, sessions)) == sessions
+
+
+def test_the_last_logins_outlast_the_crash_of_all_nodes(start_app: StartApp) -> None:
+    mesh = start_app()
+    maker, *others = mesh.nodes
+    wait_direct([maker])
+    sessions = asyncio.run(log_in(maker, LOGINS))
+    for node in mesh.nodes:  # No node gets the time to pass on its copies.
+        node.signal(signal.SIGSTOP)
+    for node in mesh.nodes:
+        node.kill()
+    mesh.start()
+    wait_agreed(mesh.nodes)
+    assert asyncio.run(backends_at(others[0], sessions)) == sessions
+
+
+def test_logins_outlast_an_upgrade_and_a_stop(start_app: StartApp) -> None:
+    upgraded, stopped, last = start_app().nodes
+    wait_direct([upgraded, stopped])
+    sessions: Sessions = {}
+
+    async def go_on(is_over: IsOver) -> None:
+        while not is_over():
+            response = await fetch(upgraded.door, "/login")
+            sessions[response.cookie] = response.backend
+            await asyncio.sleep(0.02)
+
+    with in_background(go_on):
+        upgrade(upgraded)
+        wait_direct([upgraded])
+    wait_direct([stopped])
+    sessions |= asyncio.run(log_in(stopped, LOGINS))
+    assert stopped.terminate() == 0
+    for node in (upgraded, last):
+        assert asyncio.run(backends_at(node, sessions)) == sessions
+
+
+def test_commands_see_the_latest_pins_of_other_nodes(start_app: StartApp) -> None:
+    maker, asked, _ = start_app().nodes
+    wait_direct([maker])
+    ((cookie, backend),) = asyncio.run(log_in(maker, 1)).items()
+    query = f"pool=app&key={cookie.partition('=')[2]}"
+    status, explained = asked.ask(f"/v1/explain?{query}")
+    assert (status, explained["backend"], explained["rank"]) == (200, backend, "quorate")
+    known = len(asked.pins())
+    asyncio.run(log_in(maker, 5))
+    assert len(asked.pins()) == known + 5
+
+
+def test_a_flood_of_stale_ids_beside_a_hung_peer_stops_no_login(start_app: StartApp) -> None:
+    flooded, other, hung = nodes = start_app().nodes
+    wait_direct(nodes)
+    numbers = itertools.count()
+
+    async def send_stale_ids(is_over: IsOver) -> None:
+        async with await Connection.open(flooded.door) as connection:
+            while not is_over():
+                cookie = f"JSESSIONID=stale{next(numbers)}"
+                assert (await connection.request(fields={"Cookie": cookie})).status == 200
+
+    async def flood(is_over: IsOver) -> None:
+        await asyncio.gather(*(send_stale_ids(is_over) for _ in range(50)))
+
+    with in_background(flood):
+        wait_until(lambda: next(numbers) > 1_000, "the flood is on")
+        sessions = asyncio.run(log_in(flooded, 50))
+        hung.signal(signal.SIGSTOP)
+        sessions |= asyncio.run(log_in(flooded, 10))
+        assert asyncio.run(backends_at(other, sessions)) == sessions
+
+
+def test_all_keys_are_claimed_while_a_member_is_of_the_last_release(start_app: StartApp) -> None:
+    mesh = start_app()
+    old, *new = mesh.nodes
+    today = old.cwd
+
+    def restart(program: Path) -> None:
+        assert old.terminate() == 0
+        old.cwd = program
+        mesh.start_again([old])
+
+    wait_direct(new)
+    restart(compiled(RELEASES["0.10.0"]))
+    before = direct_pins(*new)
+    for node in new:
+        sessions = asyncio.run(log_in(node, 50))
+        assert asyncio.run(backends_at(old, sessions)) == sessions
+    assert direct_pins(*new) == before
+    restart(today)
+    wait_direct(mesh.nodes)
+
+
+def test_a_strict_cluster_claims_every_key(start_app: StartApp) -> None:
+    nodes = start_app(mode="strict").nodes
+    asyncio.run(log_in(nodes[0], LOGINS))
+    assert (direct_pins(*nodes), total(nodes, "new")) == (0, LOGINS)
