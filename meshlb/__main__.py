@@ -50,7 +50,12 @@ def main() -> None:
 
     ignore_unusable_policy()
     if reason := why_unusable():
-        sys.exit(f"meshlb: {reason}")
+        from meshlb.cli.exit_codes import NodeRefusedError, run_and_exit
+
+        def refuse() -> None:
+            raise NodeRefusedError(reason)
+
+        run_and_exit(refuse, sys.argv[1:])
     from meshlb.cli.commands import main as run_command
 
     run_command(prog_name="meshlb")

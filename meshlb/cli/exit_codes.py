@@ -77,7 +77,6 @@ class NodeRefusedError(click.ClickException):
         self.summary = message
         self.code = code
         self.faults = tuple(faults)
-        self.exit_code = 2 if code in WRONG_FILE_CODES else 1
         super().__init__(NEXT_LINE.join(filter(None, (message, *self.faults))))
 
 
@@ -177,7 +176,8 @@ def _run_and_print_json(command: Callable[[], object], arguments: Sequence[str])
 def _failure_for_error(error: click.ClickException) -> _Failure:
     message = error.format_message().replace(NEXT_LINE, "\n")
     if isinstance(error, NodeRefusedError):
-        return _Failure(error.exit_code, error.code or error.default_code, message, error.faults)
+        exit_code = 2 if error.code in WRONG_FILE_CODES else 1
+        return _Failure(exit_code, error.code or error.default_code, message, error.faults)
     return _Failure(error.exit_code, ERROR_CODES[error.exit_code], message)
 
 

@@ -21,7 +21,7 @@ def test_a_failed_setup_leaves_no_files(tmp_path: Path) -> None:
     folder = tmp_path / "new"
     with pytest.raises(NodeRefusedError, match="nothing was written") as refusal:
         write_and_find(folder, b"x =")
-    assert refusal.value.exit_code == 2
+    assert refusal.value.code == "faulty_configuration"
     with pytest.raises(NodeRefusedError, match="a namesake"):
         write_and_find(folder, MINIMAL.encode(), NodeRefusedError("a namesake"))
     assert not folder.exists()
