@@ -54,7 +54,7 @@ FAULTY_FILE: Final = "faulty_file"
 """The code for a wrong file that is not a configuration, such as a backup."""
 
 WRONG_FILE_CODES: Final = frozenset(
-    {FAULTY_CONFIGURATION, FAULTY_FILE, "needs_upgrade", "needs_restart"}
+    {FAULTY_CONFIGURATION, FAULTY_FILE, "needs_upgrade", "needs_restart", "outdated"}
 )
 """The codes of the refusals with exit code 2: repeating the command with this file cannot help."""
 

@@ -93,6 +93,15 @@ def test_json_says_what_has_changed_and_why_not(site: InstalledNode) -> None:
     push = "push {etc}/node.toml"
     for line in (push, "drain s1", "weight s2 3", "split app=1 next=2", "drain --node"):
         assert [outcome(line), outcome(line)] == [changed, unchanged], line
+    assert [outcome("block 192.0.2.9"), outcome("unblock 192.0.2.9")] == [changed, changed]
+    assert outcome("unblock 192.0.2.9") == (1, False, "not_blocked")
+    for line in (
+        "block",
+        "history",
+        "push --back-to 1",
+        "rollout --pool next --deploy false --dry-run",
+    ):
+        assert outcome(line)[1] is False, line
     with UNAPPLIED(site):
         assert outcome(f"{push} --dry-run") == unchanged
         assert [outcome("reload"), outcome("reload")] == [changed, unchanged]
