@@ -281,6 +281,7 @@ class FakeNode:
                 members=lambda: members,
                 keys=None,
                 membership=self,
+                table=SimpleNamespace(catch_up=AsyncMock()),
                 overrides=SimpleNamespace(values_in_force=lambda: dict(self.states)),
                 forget=self.forget,
                 set_backend_states=self.set_backend_states,
