@@ -72,7 +72,7 @@ async def test_claims_know_whom_the_cluster_suspects_until_the_suspect_has_refut
     nodes: list[Node],
 ) -> None:
     dispatcher = nodes[0].part.dispatcher
-    node = dispatcher._pins.claims._node
+    node = dispatcher._pins.claims.node
     (b,) = [member for member in nodes[0].mesh.members() if member.name == "b"]
     told = replace(b.to_update(), state=MemberState.SUSPECT, reporter=NodeName("c"))
     dispatcher._feed_membership(StreamReceived(NodeName("c"), (told,)))

@@ -16,6 +16,7 @@ from meshlb.wire.codec import encode
 from meshlb.wire.handshake import Initiator
 from meshlb.wire.messages import MemberState, MemberUpdate, Ping
 from meshlb.wire.seal import DatagramSealer, Keyring, cluster_label
+from meshlb.wire.versions import OUR_VERSIONS
 from tests.runtime.cluster.kit import SECRET, Node, cluster, key_of, proposal, until
 
 FORGERIES = 10_000
@@ -215,5 +216,6 @@ async def test_a_cluster_port_in_use_is_one_clear_error() -> None:
 
 async def test_each_handshake_of_a_node_has_a_key_of_its_own() -> None:
     async with cluster("a") as (nodes, _):
-        hellos = {nodes[0].part.links._new_handshake(Initiator).start().payload for _ in range(3)}
+        begin = nodes[0].part.links._new_handshake
+        hellos = {begin(Initiator, OUR_VERSIONS).start().payload for _ in range(3)}
         assert len(hellos) == 3

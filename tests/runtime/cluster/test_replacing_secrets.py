@@ -1,7 +1,6 @@
 """A whole rotation, and a theft, at members whose secrets are in files."""
 
 import base64
-import json
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -12,6 +11,7 @@ import pytest
 from structlog.testing import capture_logs
 
 from meshlb.admin.commands.backup import adopt_hash_key
+from meshlb.cli import json_result
 from meshlb.cli.exit_codes import NodeRefusedError
 from meshlb.cli.setup.theft import TheftCode, replace_stolen
 from meshlb.config.loader import read_secrets
@@ -199,7 +199,7 @@ async def test_a_restore_under_the_first_secret_opens_the_cookies_of_a_later_one
 
 
 def test_the_code_is_in_the_json_although_the_last_reload_fails(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("meshlb.cli.setup.theft._is_bound", lambda address: True)
     (file := tmp_path / "a").write_bytes(base64.b64encode(SECRET))
@@ -207,7 +207,7 @@ def test_the_code_is_in_the_json_although_the_last_reload_fails(
         f'{MINIMAL}[cluster]\nname = "shop"\nbind = "127.0.0.1:7946"\nsecrets_file = "a"\n'
     )
     client = Mock(send=Mock(side_effect=[{"push": 0, "waiting_for": []}, NodeRefusedError("no")]))
-    with pytest.raises(NodeRefusedError, match="restart the node"):
+    with json_result.collecting() as result, pytest.raises(NodeRefusedError, match="restart the"):
         replace_stolen(client, config, None, force=False, is_reviewed=False, as_json=True)
-    code = TheftCode.parse(json.loads(capsys.readouterr().out)["code"])
+    code = TheftCode.parse(str(result.fields["code"]))
     assert code.derive(b"meshlb theft secret") in read_secrets(file)

@@ -109,9 +109,7 @@ class Process:
         is_strict: bool = False,
     ) -> None:
         self.world, self._is_strict = world, is_strict
-        self.secret = secret
-        self.versions = versions
-        self.name = name
+        self.name, self.secret, self.versions = name, secret, versions
         self.disk = disk
         self.watcher = watcher
         self.me = Identity(name, BootId(rng.getrandbits(64)), address)
@@ -139,7 +137,6 @@ class Process:
         )
         self.store = Store(disk, self)
         self.streams = SimStreams(self, is_coded=is_coded)
-        self.quiet_links = SimQuietLinks(self)
         self.counters = MeshCounters()
         self.overrides = bare_overrides(name, disk.overrides)  # type: ignore[arg-type]  # alike
         self.keys = bare_keys(
@@ -161,6 +158,7 @@ class Process:
         is_coded: bool,
     ) -> None:
         self.log = ReplicationLog(self.me.boot_id)
+        self.quiet_links = SimQuietLinks(self)
         self.pins = ReplicatedPins(
             LocalTable(self.name, self.store, self.streams, self.counters, self.quiet_links),
             log=self.log,

@@ -108,6 +108,6 @@ def test_a_stored_push_in_utf_16_equals_the_same_push_in_utf_8() -> None:
             asked=NodeName("lb1"),
             attachments=attached,
             included=["a.toml"],
-        )
+        )._replace(is_tracked=False)  # As 0.10.0 has stored it.
 
     assert migrated_push(push("utf-16")) == push("utf-8")

@@ -160,6 +160,7 @@ WRITERS = {
     "cluster/addresses/permanent_addresses.py": 1,
     "cluster/addresses/site_reports.py": 1,
     "cluster/backends/overrides.py": 1,
+    "cluster/blocks.py": 1,
     "kubernetes/saved_copy.py": 2,
     "node/config/applied_push.py": 2,
     "store/files.py": 6,

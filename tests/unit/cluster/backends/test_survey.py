@@ -134,7 +134,7 @@ async def test_a_node_works_once_on_each_question_and_on_a_limited_number() -> N
 
 
 def test_members_that_lack_a_feature_are_named_and_dead_ones_on_request() -> None:
-    mesh, feature = Asker("b"), Feature(1 << 40)  # No release has this bit yet.
+    mesh, feature = Asker("b"), Feature(1 << 36)  # No release has this bit yet.
     mesh.view += [a_member("dead", MemberState.DEAD), a_member("left", MemberState.LEFT)]
     assert mesh.members_lacking(Feature.EVENTS, or_dead=True) == []
     assert mesh.members_lacking(feature) == ["a", "b"]
