@@ -90,7 +90,9 @@ def run(node: Node, *words: str, status: int = 0) -> Any:
     done = meshlb(node, *words, "--json")
     assert done.returncode == status, done.stderr
     assert "Traceback" not in done.stderr + node.output()
-    return json.loads(done.stdout) if done.stdout else done.stderr
+    result = json.loads(done.stdout)
+    # A command that was refused has no fields of its own.
+    return result["error"]["message"] if result.keys() == {"has_changed", "error"} else result
 
 
 def new_cluster(folder: Path, backends: Sequence[Backend], size: int, **plan: Any) -> Mesh:
