@@ -249,6 +249,10 @@ class Links:
             previous_secret = self._credentials.keyring.secret(link.key_id)
             if keyring.secret(link.key_id) not in (None, previous_secret):
                 link.close("key-removed")
+        # A quiet link may have another secret than its usual link, and is cheap to do without.
+        for quiet in self._quiet_links.all():
+            if keyring.secret(quiet.key_id) != self._credentials.keyring.secret(quiet.key_id):
+                quiet.close()
         self._credentials = replace(self._credentials, keyring=keyring)
 
     def set_tls(self, tls: MutualTls | None) -> None:
@@ -257,6 +261,9 @@ class Links:
         for link in self.all():
             if tls is not None and not link.is_accepted_by(tls):
                 link.close("certificate")
+        for quiet in self._quiet_links.all():
+            if not self._handshaker.accepts(quiet.stream, quiet.name):
+                quiet.close()
 
     def to(self, name: NodeName) -> Link | None:
         """Return the open link to a member, or None."""

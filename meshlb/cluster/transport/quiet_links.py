@@ -5,7 +5,7 @@ keeps and acknowledges the bytes, but reports them only when many have gathered 
 ends. The receiver reads when it is awake anyway, or needs a pin.
 
 A quiet link has the handshake and the frames of a usual link, but carries them in one direction.
-It ends with the usual link to its peer, so that link's time-outs, secrets and certificates apply.
+It ends with the usual link to its peer, so it needs no time-outs, and it is never renewed.
 
 Spec: protocol/spec/direct.md, "Quiet streams".
 """
@@ -45,6 +45,7 @@ class QuietLink:
     """One quiet connection. All methods except `run` are synchronous.
 
     Attributes:
+        stream, key_id: the connection, and the secret that has authenticated it.
         sent_bytes: how many bytes the kernel has taken.
     """
 
@@ -59,6 +60,8 @@ class QuietLink:
     ) -> None:
         """Begin to use `stream`, which the caller closes after `run`."""
         self.name = established.peer.name
+        self.stream = stream
+        self.key_id = established.key_id
         self.is_open = True
         self.sent_bytes = 0
         self._established = established
@@ -210,6 +213,10 @@ class QuietLinks(QuietStreams):
         (self._inbound if is_inbound else self._outbound)[peer.name] = link
         self._note_change()
         await link.run()
+
+    def all(self) -> tuple[QuietLink, ...]:
+        """Return the open links of both directions."""
+        return (*self._inbound.values(), *self._outbound.values())
 
     def close_links_with(self, peer: NodeName) -> None:
         """Close the quiet links with `peer`, because its usual link has ended."""

@@ -1,6 +1,7 @@
 """The secrets of a running cluster change, and nobody falls out who should not."""
 
 import socket
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -8,7 +9,7 @@ import trio
 
 from meshlb.cluster.transport.links import Links
 from meshlb.model import ClusterSecret
-from meshlb.wire.seal import key_id_of
+from meshlb.wire.seal import Keyring, key_id_of
 from tests.runtime.cluster.kit import SECRET, Node, cluster, key_of, proposal, until
 
 NEW = ClusterSecret(b"n" * 32)
@@ -94,6 +95,23 @@ async def test_a_node_that_has_only_a_removed_secret_is_refused() -> None:
         assert not stranger.is_synced
         assert "other-secret" in stranger.mesh.readiness()[1]
         await until(lambda: all(node.sees_alive("a", "b") for node in nodes))
+
+
+async def test_a_quiet_link_under_a_removed_secret_ends_although_its_usual_link_stays() -> None:
+    async with cluster("a", "b") as ((a, b), _):
+        await install_and_use([a, b])
+        await until(
+            lambda: [link.key_id for n in (a, b) for link in links_of(n).all()] == [NEW_ID] * 2
+        )
+        usual = links_of(a).all()
+        with pytest.MonkeyPatch.context() as patch:
+            outdated = replace(links_of(b)._credentials, keyring=Keyring((SECRET,)))
+            patch.setattr(links_of(b), "_credentials", outdated)
+            b.mesh.quiet_links.open_to([a.mesh.name])
+            await until(lambda: [link.key_id for link in a.mesh.quiet_links.all()] == [OLD_ID])
+        a.keys.remove(OLD_ID, members=[a.mesh.name, b.mesh.name], force=False)
+        await until(lambda: not a.mesh.quiet_links.all())
+        assert links_of(a).all() == usual
 
 
 async def test_a_datagram_under_a_removed_secret_changes_nothing_and_is_counted() -> None:
