@@ -160,6 +160,10 @@ class WorkerTable:
     def _keep_if_not_stored(self, proposal: Proposal, pin: Pin) -> None:
         """Cache `pin` if it is not in the store, so that not every request has to claim it."""
         key = proposal.key
+        # One other key is another spelling of the same cookie. With more, the pin may be that of a
+        # second cookie, and must not apply to other clients that send the same first one.
+        if len(proposal.other_keys) > 1:
+            return
         if self._is_degraded():
             self._local_pins.pop(key, None)
             if proposal.has_found_issued_id(pin):

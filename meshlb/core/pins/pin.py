@@ -153,10 +153,11 @@ class Proposal:
     """Whether many clients share the key, and must all stay at one backend."""
     choice: Choice = Choice.FIXED
     is_issued: bool = False
-    """Whether `backend` has just issued the key in a response, so that no other node has seen it.
+    """Whether `backend` has just issued the key in a response, so that no other node has seen it,
+    and any node will ask for its pin.
     """
     other_keys: tuple[SessionKey, ...] = ()
-    """Further keys under which another node may just have pinned the session, such as those of a
+    """Further keys under which another process may just have pinned the session, such as those of a
     request's other cookies. A pin of one of them answers the claim.
     """
 

@@ -2,6 +2,7 @@
 
 import asyncio
 import itertools
+import json
 import signal
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
@@ -27,6 +28,7 @@ from tests.peers.harness.views import assert_one_answer_each, total, wait_agreed
 KEYS = 2_000
 LOGINS = 200
 RULES = ('{ by = "app-cookie", name = "JSESSIONID" }', HEADER)
+STALE_FIRST = "JSESSIONID=deleted; JSESSIONID={}"
 
 SERVER = """
     server {{
@@ -38,6 +40,7 @@ SERVER = """
             add_header Set-Cookie "JSESSIONID=$request_id; Path=/";
             return 200;
         }}
+        location /hub/negotiate {{ return 200 '{{"connectionToken":"$request_id"}}'; }}
     }}
 """
 
@@ -112,6 +115,34 @@ def test_a_login_is_known_at_once_at_every_node(start_app: StartApp, tmp_path: P
     assert direct_pins(*nodes) > before + LOGINS
     wait_agreed(nodes)
     assert total(nodes, "conflict") == 0
+
+
+def test_all_workers_know_a_login_however_its_cookie_is_sent(start_app: StartApp) -> None:
+    node = start_app(workers=2).nodes[0]
+    wait_direct([node])  # No other node has clients, as behind a floating address.
+    for number in range(12):
+        for form in ('JSESSIONID="{}"', f"JSESSIONID=old{number}; JSESSIONID={{}}", STALE_FIRST):
+            ((cookie, backend),) = asyncio.run(log_in(node, 1)).items()
+            session = {form.format(cookie.partition("=")[2]): backend}
+            assert asyncio.run(backends_at(node, session)) == session
+
+
+def test_an_id_that_looks_like_any_parameter_is_known_at_once(
+    start_mesh: StartMesh, tmp_path: Path
+) -> None:
+    rules = (*RULES, '{ by = "cookie" }')
+    servers = start_servers(tmp_path)
+    node = start_mesh(backends=servers, sticky=rules, balance="", workers=2).nodes[0]
+
+    async def negotiate() -> None:
+        async with await Connection.open(node.door) as connection:
+            response = await connection.request("/hub/negotiate", method="POST")
+        target = f"/hub?id={json.loads(response.body)['connectionToken']}"
+        assert (await fetch(node.door, target)).backend == response.backend
+
+    wait_direct([node])
+    for _ in range(50):
+        asyncio.run(negotiate())
 
 
 def test_raced_keys_get_one_backend_while_backends_are_drained(start_app: StartApp) -> None:

@@ -249,12 +249,14 @@ class DirectPins:
         self._prepare_claim(proposal, method, on_done, asked_at)
 
     def _find_elsewhere(self, proposal: Proposal, now: float) -> Pin | None:
-        """Return the pin that a peer has just made for the proposal's session, if it is known."""
-        if not (self.intents.of_peers or self.unlogged.mirror.peers):
-            return None
+        """Return a new pin of the proposal's session that the claimer could not see, if any.
+
+        That is the pin of a peer, or one of this node if the claimer is a worker.
+        """
         keys = (proposal.key, *proposal.other_keys)
-        self.unlogged.borrow(keys, now)
-        self._pins.wake_at(self.unlogged.log_at)
+        if self.intents.of_peers or self.unlogged.mirror.peers:
+            self.unlogged.borrow(keys, now)
+            self._pins.wake_at(self.unlogged.log_at)
         pins = map(self._store.get, keys)
         return next((pin for pin in pins if pin is not None and pin.is_live(now)), None)
 

@@ -41,6 +41,7 @@ from meshlb.core.affinity.keys.session_key import (
     issued_cookies,
     key_in_target,
 )
+from meshlb.core.affinity.learning.issued_session_ids import is_typical_id
 from meshlb.core.affinity.migration.old_proxy import OldCookie
 from meshlb.core.affinity.pins.table import StickTable
 from meshlb.core.affinity.pins.version_pins import first_version_pin, pool_named_by
@@ -197,7 +198,13 @@ class IssuedKeys[B: Routable]:
 
     def _pins_for(self, rule: KeyRule, value: bytes, key: SessionKey, backend: B) -> list[Proposal]:
         """Return the pin of `key` to `backend`, and for each split a version pin to this pool."""
-        proposals = [propose_pin(self._pool, rule, key, backend.name, is_issued=True)]
+        # Nobody asks for the pin of an id that looks like any parameter, so it must spread at once.
+        is_asked_for = (
+            rule.by is not StickyBy.QUERY
+            or rule not in self._sessions.id_rules
+            or is_typical_id(rule.name, value)
+        )
+        proposals = [propose_pin(self._pool, rule, key, backend.name, is_issued=is_asked_for)]
         # The client may reach another node before the first pin does.
         for split in self.splits:
             version_key = self._hasher.hash_for_split(split, rule, value)

@@ -151,6 +151,11 @@ def looks_issued(parameter: str, method: bytes, target: bytes) -> bool:
     return _TYPICAL_REQUESTS[parameter].match(b"%b %b" % (method, target)) is not None
 
 
+def is_typical_id(parameter: str, value: bytes) -> bool:
+    """Return whether `looks_issued` holds when a client of the protocol sends the id `value`."""
+    return looks_issued(parameter, b"POST", b"/?EIO=4&%b=%b" % (parameter.encode(), value))
+
+
 class ProtocolIdReader:
     """Looks for the session id of one protocol in the body of one response.
 
