@@ -26,6 +26,8 @@ class NamedFile(NamedTuple):
     """The SHA-256 of the content."""
     is_for_tls: bool = False
     """Whether the file has certificates, a key or revocation lists."""
+    is_for_client_checks: bool = False
+    """Whether the file decides which clients' certificates are accepted."""
     server_certificate: bytes = b""
     """The content if the node presents it to its clients; otherwise empty."""
 
@@ -56,6 +58,7 @@ def read_named_files(settings: Settings) -> NamedFiles:
     files: dict[Path, NamedFile] = {}
     named_paths: set[Path] = set()
     tls_files: set[Path] = set()
+    client_check_files: set[Path] = set()
     server_certificates: set[Path] = set()
     for table in tables_of(settings, (*NODE_SECTIONS, "webhook")):
         for option, value in vars(table).items():
@@ -69,6 +72,8 @@ def read_named_files(settings: Settings) -> NamedFiles:
                 tls_files.add(value)
                 if option == "cert" and not isinstance(table, PoolTlsSettings):
                     server_certificates.add(value)
+                elif option in ("client_ca", "client_crl"):
+                    client_check_files.add(value)
             # The node writes the `secrets_file` itself, and the settings have its content.
             elif isinstance(value, Path) and option.endswith("_file") and option != "secrets_file":
                 named_paths.add(value)
@@ -79,6 +84,7 @@ def read_named_files(settings: Settings) -> NamedFiles:
             files[plain_path(path)] = NamedFile(
                 hashlib.sha256(content).digest(),
                 is_for_tls=path in tls_files,
+                is_for_client_checks=path in client_check_files,
                 server_certificate=content if path in server_certificates else b"",
             )
     return files

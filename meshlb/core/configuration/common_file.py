@@ -192,7 +192,12 @@ class PushedFile(NamedTuple):
 
 def fingerprint_of(name: str, content: bytes) -> bytes:
     """Return the fingerprint by which `AgreedFile.replaced` knows an attachment."""
-    return digest_of(b"", {posixpath.normpath(name): content})[:16]
+    return fingerprint_by_digest(name, hashlib.sha256(content).digest())
+
+
+def fingerprint_by_digest(name: str, digest: bytes) -> bytes:
+    """Return the result of `fingerprint_of` for a content with the SHA-256 `digest`."""
+    return hashlib.sha256(b"\0" + posixpath.normpath(name).encode() + b"\0" + digest).digest()[:16]
 
 
 def digest_of(content: bytes, included: Mapping[str, bytes] = MappingProxyType({})) -> bytes:

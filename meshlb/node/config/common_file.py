@@ -49,7 +49,13 @@ from meshlb.net.containment import keep_running, run_once
 from meshlb.node.config.applied_push import PushRecord
 from meshlb.node.config.applying import PushApplier, in_push_thread
 from meshlb.node.config.comparison import REDIS_PASSWORD, Digests, TableComparison
-from meshlb.node.config.file_reports import FileReports, FilesReport, OtherFile, other_files
+from meshlb.node.config.file_reports import (
+    FileReports,
+    FilesReport,
+    OtherFile,
+    files_left_behind,
+    other_files,
+)
 from meshlb.node.config.push_effects import EFFECTS, PushEffects, effects_of
 from meshlb.node.config.reloading import COMPONENT, PartlyAppliedError, Reloader, as_config_errors
 from meshlb.node.config.stored_push import migrated_push
@@ -652,7 +658,15 @@ class PushParticipant:
         file = await self._readable(pushed)
         if self.file.digest != file.digest == await in_push_thread(self.file.digest_on_disk):
             return  # The files in force are older than the push, and do not supersede it.
-        others = await self._other_files(file)
+        others = await self._other_files(file) + await in_push_thread(
+            partial(
+                files_left_behind,
+                self.agreed,
+                self.file.path.absolute().parent,
+                self._reloader.files,
+                watches_certificates=self._reloader.settings.node.watch_certificates,
+            )
+        )
         self._compared = inputs
         self.files.set_own(FilesReport(pushed.ident, others))
 

@@ -5,13 +5,15 @@ again. That needs no `--force` if the operator has edited the node's own file, o
 numbered push, and if it lets no removed user or token in again.
 """
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections import Counter
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
 
 from meshlb.config import includes, paths
-from meshlb.config.attached_files import attachments_with_options
+from meshlb.config.admin_tokens import AdminRole
+from meshlb.config.attached_files import attachments_named_in, attachments_with_options
 from meshlb.config.file import ConfigFile
 from meshlb.config.kept_files import kept_path
 from meshlb.config.loader import read_content, read_users
@@ -25,6 +27,9 @@ ADMITTING_FILES: Final = frozenset(
 
 ADMITTING_OPTIONS: Final = ("cluster.secrets_file", "cluster.tls.ca", "admin.token_file")
 """Further options that name such a file."""
+
+CLIENT_CHECK_TABLES: Final = ("listener.*.tls", "listener.*.tls.hosts.*", "admin.tls", "redis.tls")
+"""The tables that may have a `client_ca` and a `client_crl`."""
 
 Document = Mapping[str, Any]
 
@@ -44,21 +49,64 @@ def _parse(file: PushedFile) -> tuple[list[str], list[dict[str, Any]]]:
 
 
 def revived_credentials(file: PushedFile, last_push: PushedFile, config: ConfigFile) -> list[str]:
-    """Return what would admit somebody under `file`, but does not now. This blocks.
+    """Return what would be accepted under `file`, but is not now. This blocks.
 
     A reload may have removed a credential since `last_push`, so `config` is consulted too.
     """
     _, documents = _parse(file)
     in_force = [includes.parse_or_empty(content) for content in config.contents.values()]
-    revived = set[str]()
-    for current in filter(None, (_parse(last_push)[1], in_force)):
+    _, last_documents = _parse(last_push)
+    revived = _replaced_certificates(documents, last_documents)
+    for current in filter(None, (last_documents, in_force)):
         revived |= _credentials_in(documents) - _credentials_in(current)
         if _secrets_in(documents) - _secrets_in(current):
             revived.add("a secret in cluster.secrets")
-        if _files_of(documents, "client_ca"):
-            dropped = _files_of(current, "client_crl") - _files_of(documents, "client_crl")
-            revived |= {f"the certificates that {name} revokes" for name in dropped}
+        revived |= _raised_roles(documents, current) | _lifted_revocations(documents, current)
     return sorted(revived)
+
+
+def _replaced_certificates(earlier: Sequence[Document], current: Sequence[Document]) -> set[str]:
+    """Describe the certificates of `earlier` in whose place `current` names other files."""
+    old, new = _files_of(earlier, "cert"), _files_of(current, "cert")
+    return {f"the replaced certificate {name}" for name in old - new} if new - old else set()
+
+
+def _raised_roles(earlier: Sequence[Document], current: Sequence[Document]) -> set[str]:
+    """Describe the tokens that have more rights in `earlier` than in `current`."""
+    roles_now = _roles_in(current)
+    return {
+        f"{name} with the role {role}"
+        for name, role in _roles_in(earlier).items()
+        if not roles_now.get(name, role).includes(role)
+    }
+
+
+def _roles_in(documents: Iterable[Document]) -> dict[str, AdminRole]:
+    return {
+        str(token.get("token_file")): AdminRole(token["role"])
+        for token in _tables_at(documents, "admin.tokens.*")
+        if token.get("role") in AdminRole
+    }
+
+
+def _lifted_revocations(earlier: Sequence[Document], current: Sequence[Document]) -> set[str]:
+    """Describe the revocation lists of `current` that a table of `earlier` does not consult."""
+    checks_now = _client_checks_in(current)
+    return {
+        f"the certificates that {crl_now} revokes"
+        for ca, crl in _client_checks_in(earlier) - checks_now
+        for ca_now, crl_now in checks_now
+        if ca_now == ca and crl_now not in ("", crl)
+    }
+
+
+def _client_checks_in(documents: Iterable[Document]) -> Counter[tuple[str, str]]:
+    """Count the tables that verify clients, by (CA, revocation list or an empty text)."""
+    return Counter(
+        (str(ca), str(table.get("client_crl", "")))
+        for table in _tables_at(documents, *CLIENT_CHECK_TABLES)
+        if (ca := table.get("client_ca") or table.get("issuer_file"))
+    )
 
 
 def _credentials_in(documents: list[dict[str, Any]]) -> set[str]:
@@ -69,11 +117,21 @@ def _secrets_in(documents: Iterable[Document]) -> set[str]:
     return set(_texts_at(documents, "cluster.secrets"))
 
 
+def _values_at(documents: Iterable[Document], *options: str) -> list[Any]:
+    return [
+        value
+        for document in documents
+        for option in options
+        for _, value in paths.find(document, option)
+    ]
+
+
 def _texts_at(documents: Iterable[Document], *options: str) -> Iterator[str]:
-    for document in documents:
-        for option in options:
-            for _, value in paths.find(document, option):
-                yield from paths.texts(value)
+    return paths.texts(_values_at(documents, *options))
+
+
+def _tables_at(documents: Iterable[Document], *options: str) -> list[Document]:
+    return [value for value in _values_at(documents, *options) if isinstance(value, Mapping)]
 
 
 def _files_of(documents: Iterable[Document], *keys: str) -> set[str]:
@@ -97,11 +155,23 @@ def deliberate_reverts(file: PushedFile, last_push: PushedFile, config: ConfigFi
         for name in _files_of(documents, "users_file") & attachments.keys() & previous.keys()
         if only_removes_users(previous[name].content, attachments[name].content)
     }
+    # A file that the last push lacks is only unused; a member with a later content objects.
+    harmless |= attachments.keys() - previous.keys() - {*included}
     for name in harmless & attachments.keys():
         with suppress(ValueError):
             if read_content(config.path.absolute().parent / name) == attachments[name].content:
                 allowed.add(name)
     return {plain_path(Path(name)) for name in allowed}
+
+
+def error_pages_of(file: PushedFile) -> set[str]:
+    """Return the names of the error pages that `file` refers to. This blocks."""
+    return _files_of(_parse(file)[1], "error_pages")
+
+
+def named_but_lacking(file: PushedFile) -> list[str]:
+    """Return the files that `file` refers to, but has no content for. This blocks."""
+    return sorted(attachments_named_in(*_parse(file)[1]) - file.attachments.keys())
 
 
 def only_removes_users(old: bytes, new: bytes) -> bool:

@@ -5,7 +5,8 @@ usually there are none. Suppose a tool removes a user at two nodes of three. The
 same fingerprint for the list, and `meshlb status` names the third node.
 
 Watched certificates, and certificates that the last push has not sent, may differ between nodes. Of
-other files that it has not sent, only content that an earlier push has left behind is a difference.
+other files that it has not sent, including the CAs and revocation lists for clients, only content
+that an earlier push has left behind is a difference.
 
 Spec: protocol/spec/broadcast.md, B171.
 """
@@ -13,6 +14,7 @@ Spec: protocol/spec/broadcast.md, B171.
 import hashlib
 import hmac
 from collections.abc import Callable, Iterator, Mapping
+from pathlib import Path
 from typing import Final, NamedTuple
 
 import trio
@@ -20,11 +22,17 @@ import trio
 from meshlb.cluster.mesh import Mesh
 from meshlb.config.credential_files import was_replaced
 from meshlb.config.file import ConfigFile
-from meshlb.config.named_files import NamedFiles, plain_path
-from meshlb.core.configuration.common_file import MAIN_FILE_LABEL, PushedFile
+from meshlb.config.named_files import NamedFile, NamedFiles, plain_path
+from meshlb.core.configuration.common_file import (
+    MAIN_FILE_LABEL,
+    AgreedFile,
+    PushedFile,
+    fingerprint_by_digest,
+)
 from meshlb.model import NodeName
 from meshlb.node.config.applied_push import FileVersion
 from meshlb.node.config.comparison import SETTLE_S, outside_largest_group
+from meshlb.node.config.earlier_states import named_but_lacking
 from meshlb.wire.topics import Topic
 
 REPORT_BYTES_MAX: Final = 12_000
@@ -37,13 +45,14 @@ OWN_CONTENT: Final = b"own"
 
 
 class OtherFile(NamedTuple):
-    """A file of the last push that a node runs with another content."""
+    """A file that a node runs with another content than the last push has."""
 
     name: str
     fingerprint: bytes
     """Four bytes of a hash of that content, `OWN_CONTENT` or `NOT_COMPARED`."""
     supersedes: bool
-    """False for a rotated credential: a node needs the pushed one to follow the rotation."""
+    """False for a file that the push lacks, and for a rotated credential: a node needs the pushed
+    one to follow the rotation."""
 
 
 class FilesReport(NamedTuple):
@@ -88,14 +97,41 @@ def other_files(
         is_sent = name not in push.carried_over
         is_rotated = was_replaced(path, content)
         is_from_push = name in applied and applied[name].digest == file.digest
-        if file.is_for_tls and not is_rotated and (watches_certificates or not is_sent):
+        if not is_rotated and _may_differ(file, is_sent=is_sent, is_watched=watches_certificates):
             fingerprint = NOT_COMPARED
         elif is_sent or is_rotated or is_from_push:
-            fingerprint = hmac.digest(push.ident, file.digest, "sha256")[:4]
+            fingerprint = _fingerprint(push, file)
         else:
             fingerprint = OWN_CONTENT
         others.append(OtherFile(name, fingerprint, supersedes=not is_rotated))
     return tuple(others)
+
+
+def files_left_behind(
+    agreed: AgreedFile, folder: Path, in_force: NamedFiles, *, watches_certificates: bool
+) -> tuple[OtherFile, ...]:
+    """Return the files in force that are from an earlier push, and not in the last. This blocks.
+
+    Such a file was unused for a while, so a node that was away may have missed its last content.
+    """
+    push = agreed.file
+    if push is None:
+        return ()
+    return tuple(
+        OtherFile(name, _fingerprint(push, file), supersedes=False)
+        for name in named_but_lacking(push)
+        if (file := in_force.get(plain_path(folder / name)))
+        and fingerprint_by_digest(name, file.digest) in agreed.replaced
+        and not _may_differ(file, is_sent=False, is_watched=watches_certificates)
+    )
+
+
+def _may_differ(file: NamedFile, *, is_sent: bool, is_watched: bool) -> bool:
+    return file.is_for_tls and (is_watched or not (is_sent or file.is_for_client_checks))
+
+
+def _fingerprint(push: PushedFile, file: NamedFile) -> bytes:
+    return hmac.digest(push.ident, file.digest, "sha256")[:4]
 
 
 class FileReports:

@@ -27,7 +27,7 @@ from meshlb.core.configuration.common_file import AgreedFile, PushedFile, finger
 from meshlb.errors import ConfigError
 from meshlb.files.existence import file_exists
 from meshlb.node.config.applied_push import FileVersion
-from meshlb.node.config.earlier_states import only_removes_users
+from meshlb.node.config.earlier_states import error_pages_of, only_removes_users
 lazy from meshlb.config.certificates.loading import names_in
 
 NEW_FILE_MODE: Final = 0o640
@@ -68,6 +68,14 @@ class _DifferingFile(NamedTuple):
             or fingerprint_of(self.name, self.local_content) in agreed.replaced
         )
 
+    def has_later_content(self, agreed: AgreedFile) -> bool:
+        """Return whether the pushed content is an earlier one, and the local one is not older."""
+        pushed = fingerprint_of(self.name, self.pushed_content)
+        if self.local_content is None or pushed not in agreed.replaced:
+            return False
+        older = agreed.replaced[agreed.replaced.index(pushed) :]
+        return fingerprint_of(self.name, self.local_content) not in older
+
 
 def with_current_credentials(
     config_path: Path, attachments: Mapping[str, bytes]
@@ -107,6 +115,7 @@ def attachment_writes(
         ConfigError: lists each file that was changed by hand, or that cannot be placed here.
     """
     previous = {} if agreed.file is None else agreed.file.attachments
+    was_superseded = {} if agreed.file is None else dict(agreed.file.superseded)
     to_write: dict[Path, NewFile] = {}
     faults: list[str] = []
     for item in _differing_attachments(config_path, file, applied):
@@ -121,7 +130,9 @@ def attachment_writes(
             if not item.is_changed and item.local_content is not None:
                 continue
             if item.pushed_content != previous_content:
-                faults += _outdated_faults(item)
+                faults += _outdated_faults(item, file, agreed)
+            elif item.name in was_superseded and not item.is_known_outdated(agreed):
+                continue  # The node has kept its own file when it caught up.
             if not is_from_push:
                 faults += _edit_faults(item, agreed.number)
         to_write |= _writes_for(item, agreed.number + 1, skips_backup=is_from_push)
@@ -130,12 +141,16 @@ def attachment_writes(
     return to_write
 
 
-def _outdated_faults(item: _DifferingFile) -> Iterator[str]:
+def _outdated_faults(item: _DifferingFile, file: PushedFile, agreed: AgreedFile) -> Iterator[str]:
     """Yield an error if the pushed content is what an earlier push has replaced on this node."""
     backup = _backup_with_pushed_content(item)
-    if backup and not only_removes_users(item.local_content or b"", item.pushed_content):
+    is_outdated = backup or (
+        item.has_later_content(agreed) and item.name not in error_pages_of(file)
+    )
+    if is_outdated and not only_removes_users(item.local_content or b"", item.pushed_content):
+        see_backup = f", see {backup}" if backup else ""
         yield (
-            f"{item.name} is outdated: a push has replaced this content, see {backup}. Update"
+            f"{item.name} is outdated: a push has replaced this content{see_backup}. Update"
             " your copy, or use --force to go back to it"
         )
 

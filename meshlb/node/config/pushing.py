@@ -207,11 +207,13 @@ class ConfigPusher:
                 number=agreed.number,
                 by=by,
             )
-            await self._add_to_history(agreed, self._changes_at_members())
+            changed_by_fingerprint = await in_own_thread(file.changes_from, previous_push)
+            await self._add_to_history(
+                agreed, self._changes_at_members(changed_by_fingerprint.values())
+            )
 
             # For the response, list the files that the push has removed or changed.
             removed_includes = (await in_own_thread(included_in, previous_push)).keys() - included
-            changed_by_fingerprint = await in_own_thread(file.changes_from, previous_push)
             changed_names = tuple(
                 name
                 for fingerprint, name in changed_by_fingerprint.items()
@@ -232,9 +234,13 @@ class ConfigPusher:
             for name in self._live_members()
         )
 
-    def _changes_at_members(self) -> tuple[str, ...]:
-        """Return each line about what the current push changes at any member, once."""
-        lines = (line for _, effects in sorted(self._effects.items()) for line in effects.changes)
+    def _changes_at_members(self, new_files: Iterable[str]) -> tuple[str, ...]:
+        """Return each line about what the current push changes at any member, once.
+
+        If there is none, name the `new_files`, in which it differs from the previous push.
+        """
+        lines = [line for _, effects in sorted(self._effects.items()) for line in effects.changes]
+        lines = lines or [f"{name}: new in this push, but already in force" for name in new_files]
         return truncate_errors(dict.fromkeys(lines), TRUNCATION_MARK)
 
     async def _add_to_history(

@@ -31,6 +31,7 @@ from meshlb.views import PushView
 from meshlb.wire.seal import cluster_label
 from meshlb.wire.topics import Topic
 from meshlb.wire.versions import OUR_VERSIONS
+from tests.fakes.certificates import Authority
 from tests.fakes.collaborators import NO_ROTATIONS
 from tests.fakes.mesh import a_member
 from tests.unit.config.samples import MINIMAL
@@ -40,6 +41,9 @@ NEW_FILE = MINIMAL.replace("s1", "s2").encode()
 LABEL = cluster_label("shop")
 WITH_USERS = MINIMAL.replace(
     'pool = "app"', 'routes = [{ pool = "app", users_file = "lists/users" }]', 1
+).encode()
+WITH_TLS = MINIMAL.replace(
+    'pool = "app"', 'pool = "app"\ntls = { cert = "pem", key = "key" }', 1
 ).encode()
 ALI, BEA = (f"{name}:{{SHA}}qUqP5cyxm6YcTAhz05Hph5gvu9M=\n".encode() for name in ("ali", "bea"))
 
@@ -199,6 +203,11 @@ class Cluster:
         return all(
             each.file.digest == each.file.digest_on_disk() == digest_of(content) for each in members
         )
+
+
+def pair_for(folder: Path, name: str) -> dict[str, bytes]:
+    files = Authority(folder).sign(name)
+    return {"pem": files.cert.read_bytes(), "key": files.key.read_bytes()}
 
 
 def users_at(cluster: Cluster) -> list[bytes | None]:

@@ -31,19 +31,18 @@ from tests.unit.node.config.pushing_cluster import (
     LABEL,
     NAMES,
     NEW_FILE,
+    WITH_TLS,
     WITH_USERS,
     Cluster,
     Member,
     cut_off_with_two_users,
+    pair_for,
     reconnect,
     users_at,
 )
 from tests.unit.node.config.pushing_cluster import cluster as cluster
 
 USERS = "lists/users"
-WITH_TLS = MINIMAL.replace(
-    'pool = "app"', 'pool = "app"\ntls = { cert = "pem", key = "key" }', 1
-).encode()
 
 
 def new_node(cluster: Cluster, folder: Path, files: dict[str, bytes]) -> Member:
@@ -63,11 +62,6 @@ def as_pushed_by_0_10_0(cluster: Cluster) -> None:
     agreed = cluster.agreed
     assert agreed.file is not None
     cluster.value = Value(pack(replace(agreed, file=agreed.file._replace(is_tracked=False))), 0)
-
-
-def pair_for(folder: Path, name: str) -> dict[str, bytes]:
-    files = Authority(folder).sign(name)
-    return {"pem": files.cert.read_bytes(), "key": files.key.read_bytes()}
 
 
 @pytest.mark.parametrize("name", ["node.toml", USERS])
@@ -187,6 +181,40 @@ async def test_certificates_may_differ_if_they_are_watched_or_were_not_sent(
     await trio.sleep(CHECK_EVERY_S)
     assert second.file.path.with_name("pem").read_bytes() == renewed["pem"]
     assert [*first.pushing.differing_members()] == (["lb-2"] if is_outside_by == "nothing" else [])
+
+
+async def test_revocation_lists_are_still_compared_after_a_push_without_files(
+    mock_clock: MockClock, cluster: Cluster, tmp_path: Path
+) -> None:
+    first, second, _ = cluster.members.values()
+    main = WITH_TLS.replace(b'"key" }', b'"key", client_ca = "ca", client_crl = "crl" }')
+    files = pair_for(tmp_path, "shop.example")
+    ca = Authority(tmp_path)
+    files |= {"ca": ca.ca.read_bytes(), "crl": ca.revoking()}
+    await first.push(main, attachments=files)
+    await trio.sleep(1)
+    newer = ca.revoking(ca.sign("thief"))
+    for member in first, second:
+        member.reload({"crl": newer})
+    await trio.sleep(1)
+    await first.push(main + b"# more")
+    await trio.sleep(1)
+    assert first.pushing.differing_members() == {"lb-3": "it differs from lb-1 in the file crl"}
+
+
+async def test_an_unchanged_list_does_not_replace_one_that_a_node_has_kept_on_its_return(
+    mock_clock: MockClock, cluster: Cluster
+) -> None:
+    first, second, away = cluster.members.values()
+    cluster.live.remove(away.name)
+    away.is_deaf = away.is_cut_off = True
+    await first.push(WITH_USERS, attachments={USERS: ALI + BEA})
+    await trio.sleep(1)
+    for member in second, away:
+        member.reload({USERS: ALI})
+    await reconnect(cluster, away)
+    await first.push(WITH_USERS + b"# more", attachments={USERS: ALI + BEA})
+    assert users_at(cluster) == [ALI + BEA, ALI, ALI]
 
 
 async def test_only_a_forced_push_replaces_a_certificate_by_that_of_another_site(

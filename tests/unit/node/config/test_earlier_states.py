@@ -9,14 +9,19 @@ from trio.testing import MockClock
 from meshlb.errors import AdminError
 from meshlb.node.config.push_history import PUSHES_MAX
 from meshlb.views import PushView
+from tests.fakes.certificates import Authority
 from tests.unit.node.config.pushing_cluster import (
     ALI,
     BEA,
     NAMES,
     NEW_FILE,
+    WITH_TLS,
     WITH_USERS,
     Cluster,
     Member,
+    cut_off_with_two_users,
+    pair_for,
+    reconnect,
     users_at,
 )
 from tests.unit.node.config.pushing_cluster import cluster as cluster
@@ -73,7 +78,7 @@ async def test_an_edit_of_the_nodes_own_files_may_restore_an_earlier_state(
     ("before", "during", "error"),
     [
         ((WITH_USERS, {USERS: ALI + BEA}), (WITH_USERS, {USERS: ALI}), "lists/users: this is"),
-        ((WITH_TOKEN, {"ci.token": b"c" * 40}), (NO_TOKEN, {}), "ci.token: this is"),
+        ((WITH_TOKEN, {"ci.token": b"c" * 40}), (NO_TOKEN, {}), "would accept ci.token again"),
     ],
 )
 async def test_no_edit_brings_a_removed_user_or_token_back_without_force(
@@ -117,6 +122,75 @@ async def test_going_back_restores_the_main_and_included_files_but_no_user(
     assert [entry.goes_back_to for entry in await first.pushing.history()] == [1, 0, 0]
 
 
+@pytest.mark.parametrize("way", ["back-to", "edit", "forced back-to"])
+async def test_a_file_that_a_push_has_only_left_unused_is_not_outdated(
+    mock_clock: MockClock, cluster: Cluster, tmp_path: Path, way: str
+) -> None:
+    first = cluster.members[NAMES[0]]
+    main, files = WITH_TLS, pair_for(tmp_path, "shop.example")
+    if way == "forced back-to":
+        main, files = WITH_USERS, {USERS: ALI}
+    await push_own_files(first, main, files)
+    await push_own_files(first, NEW_FILE, {})
+    if way != "edit":
+        await go_back(first, 1, is_forced=way == "forced back-to")
+        main += b"# later"
+    assert (await push_own_files(first, main, files)).taken_by == tuple(NAMES)
+
+
+async def test_a_list_that_returns_to_use_is_compared_and_its_old_content_stays_outdated(
+    mock_clock: MockClock, cluster: Cluster
+) -> None:
+    first = cluster.members[NAMES[0]]
+    away = await cut_off_with_two_users(cluster)
+    await push_own_files(first, WITH_USERS, {USERS: ALI})
+    await push_own_files(first, NEW_FILE, {})
+    await reconnect(cluster, away)
+    await go_back(first, 2, is_forced=True)
+    await trio.sleep(1)
+    assert users_at(cluster) == [ALI, ALI, ALI + BEA]
+    named = {"lb-3": f"it differs from lb-1 in the file {USERS}"}
+    assert first.pushing.differing_members() == named
+
+    with pytest.raises(AdminError) as caught:
+        await push_own_files(away, WITH_USERS, {USERS: ALI + BEA})
+    assert f"lb-1: {USERS} is outdated" in caught.value.faults[0]
+    await push_own_files(first, WITH_USERS, {USERS: ALI})
+    await trio.sleep(1)
+    assert (users_at(cluster), first.pushing.differing_members()) == ([ALI] * 3, {})
+
+
+@pytest.mark.parametrize("change", ["certificate", "role", "revocations"])
+async def test_only_force_undoes_a_new_certificate_a_lower_role_or_a_further_crl(
+    mock_clock: MockClock, cluster: Cluster, tmp_path: Path, change: str
+) -> None:
+    first = cluster.members[NAMES[0]]
+    files = pair_for(tmp_path, "shop.example")
+    if change == "certificate":
+        before, after = WITH_TLS, WITH_TLS.replace(b'"pem"', b'"new.pem"')
+        later_files = {"new.pem": files["pem"]}
+        error = "the replaced certificate pem"
+    elif change == "role":
+        before, after = WITH_TOKEN.replace(b'"read"', b'"steer"'), WITH_TOKEN
+        files = later_files = {"ci.token": b"c" * 40}
+        error = "ci.token with the role steer"
+    else:
+        ca = Authority(tmp_path)
+        files = later_files = files | {"ca": ca.ca.read_bytes(), "crl": ca.revoking()}
+        checked = WITH_TLS.replace(b'"key" }', b'"key", client_ca = "ca", client_crl = "crl" }')
+        second = b'[[listener]]\nname = "b"\nbind = "127.0.0.1:8444"\npool = "app"\n'
+        second += b'tls = { cert = "pem", key = "key", client_ca = "ca"%s }\n'
+        before, after = checked + second % b"", checked + second % b', client_crl = "crl"'
+        error = "the certificates that crl revokes"
+    await first.push(before, attachments=files)
+    await first.push(after, attachments=later_files)
+    with pytest.raises(AdminError, match=f"would accept {error} again"):
+        await go_back(first, 1)
+    await go_back(first, 1, is_forced=True)
+    if change != "certificate":
+        await go_back(first, 2)  # The stricter one needs no force.
+
+
 async def test_the_history_has_the_last_ten_pushes_with_their_changes_and_no_secret(
     mock_clock: MockClock, cluster: Cluster
 ) -> None:
@@ -134,6 +208,22 @@ async def test_the_history_has_the_last_ten_pushes_with_their_changes_and_no_sec
     )
     with pytest.raises(AdminError, match="one of the last 10 pushes"):
         await go_back(second, 1)
+
+
+async def test_the_history_names_files_that_a_tool_had_installed_before_their_push(
+    mock_clock: MockClock, cluster: Cluster
+) -> None:
+    first = cluster.members[NAMES[0]]
+    await first.push(NEW_FILE + b"# 1")
+    await trio.sleep(1)
+    for member in cluster.members.values():
+        member.reload({"node.toml": NEW_FILE})
+    await first.push(NEW_FILE)
+    await first.push(NEW_FILE)
+    assert [entry.changes for entry in await first.pushing.history()][:2] == [
+        (),
+        ("the main file: new in this push, but already in force",),
+    ]
 
 
 async def test_the_history_ends_with_the_record_as_after_a_theft(
