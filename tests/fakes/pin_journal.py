@@ -3,13 +3,23 @@
 import shutil
 from pathlib import Path
 
+from meshlb.core.pins.pin import Pin, record_from_pin
+from meshlb.model import SessionKey
 from meshlb.store import LmdbPins, integrity
+from meshlb.wire.codec import encode_message, join
+from meshlb.wire.messages import Unlogged
+from tests.fakes.pins import NOW
 
 
 def begin_journal(store: LmdbPins) -> None:
     store.allow_journal()
     if store.wants_journal and store.prepare_journal():
         store.begin_journal()
+
+
+def add_unlogged(store: LmdbPins, key: SessionKey, pin: Pin) -> None:
+    record = record_from_pin(key, pin, now=NOW)
+    assert store.add_unlogged({key: pin}, join([encode_message(Unlogged((record,)))]))
 
 
 def killed(store: LmdbPins, to: Path) -> Path:

@@ -433,6 +433,9 @@ class LmdbPins:
         self._database.unlogged_frames.frames.append((frame, tuple(pins)))
         self.unlogged |= pins
         self._absent_keys.difference_update(pins)
+        # Otherwise the next commit tells the workers, which must not hear of a move before that.
+        if not self._uncommitted:
+            self.environment.on_write.notify(True)
         return True
 
     def borrow(self, key: SessionKey, pin: Pin) -> None:

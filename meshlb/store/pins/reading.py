@@ -1,8 +1,10 @@
 """Lets worker processes read the stick table of their node, without locks or messages.
 
 `PinReader` is a read-only view of the store that `LmdbPins` writes in the main process. It sees
-exactly the committed pins. No read transaction stays open between two look-ups, because a reader
-that sleeps or is stopped would keep the writer from reusing old pages.
+exactly the committed and the unlogged pins (see `unlogged_frames`).
+
+No read transaction stays open between two look-ups, because a reader that sleeps or is stopped
+would keep the writer from reusing old pages.
 
 The writer counts its commits in shared memory, and a decoded pin is cached with that count and with
 its packed bytes. While the count is unchanged, not even the bytes are read again, so the writer has
@@ -40,6 +42,7 @@ from meshlb.store.pins import tables
 from meshlb.store.pins.names import NAMES_VERSION_KEY, name_row_key
 from meshlb.store.pins.packing import name_numbers_in, unpack
 from meshlb.store.pins.pin_journal import PinRows, Rows, unpack_entry
+from meshlb.store.pins.unlogged_frames import FRAME_KEY, FRAMES_KEY, FramesByKey, frames_in
 
 CACHED_PINS_MAX: Final = 65_536
 """How many recently used pins are cached in decoded form."""
@@ -87,6 +90,7 @@ class PinReader:
         """LMDB's handles for the table of pins, by its number: 0 or 1, as a store may have two."""
         self._journaled: PinRows = {}
         self._journaled_names: Rows = {}
+        self._unlogged = FramesByKey()
         self._journal_read_at_count = -1
         """The commit count at which the journal was last read; -1 if it has to be read again."""
         try:
@@ -161,7 +165,7 @@ class PinReader:
                     rows = self._journaled
                     value = rows[key] if key in rows else transaction.get(key, db=table)
                     if value is None:
-                        return None
+                        return self._unlogged.get(key)
                     if self._check_names(transaction) and cached and cached.value == value:
                         cached.commit_count = commit_count
                         return cached.pin
@@ -189,7 +193,10 @@ class PinReader:
         while True:
             if commit_count != self._journal_read_at_count or commit_count < 0:
                 for payload in self._journal_tail.read():
-                    pins, names, *_ = unpack_entry(payload)
+                    pins, names, _, metadata, *_ = unpack_entry(payload)
+                    if FRAME_KEY in metadata:
+                        self._unlogged.add(metadata[FRAME_KEY])
+                    self._unlogged.discard(pins)
                     self._journaled |= pins
                     self._journaled_names |= names
                 self._journal_read_at_count = commit_count
@@ -199,7 +206,9 @@ class PinReader:
                 return transaction
 
             # The writer has restarted the journal, so LMDB has all rows of the previous one.
+            frames = transaction.get(FRAMES_KEY, db=self._meta_table)
             transaction.abort()
+            self._unlogged = FramesByKey(frames_in(frames))
             self._journal_tail.begin_generation(generation)
             self._journaled = {}
             self._journaled_names = {}

@@ -4,6 +4,7 @@ A record costs a checksum, a count and numbers for its names, which are cheaper 
 time. So such a pin first goes to the journal as the frame in which peers get it, in the metadata of
 an otherwise empty entry. A checkpoint ends the journal, so it saves the frames that are still
 needed in the table `meta`. After a crash, each key of these frames that has no record gets its pin.
+Workers read the frames too.
 
 Decision: docs/adr/0092-new-sessions-need-no-claim.md.
 """
@@ -43,6 +44,30 @@ class UnloggedFrames:
         """Return the row for `FRAMES_KEY`. Any thread may call this."""
         packed: bytes = msgpack.packb([frame for frame, _ in self.frames.copy()])
         return packed
+
+
+class FramesByKey:
+    """The unlogged pins that a reader of the journal has seen; it decodes only those in use."""
+
+    def __init__(self, frames: Iterable[bytes] = ()) -> None:
+        self._frames: dict[SessionKey, bytes] = {}
+        for frame in frames:
+            self.add(frame)
+
+    def add(self, frame: bytes) -> None:
+        """Add the pins of `frame`, which has one message."""
+        ((_, records),) = msgpack.unpackb(frame, use_list=False)
+        self._frames |= {record[0]: frame for record in records}
+
+    def discard(self, keys: Iterable[bytes]) -> None:
+        """Forget the pins of `keys`, which have records now."""
+        for key in self._frames.keys() & keys if self._frames else ():
+            del self._frames[SessionKey(key)]
+
+    def get(self, key: SessionKey) -> Pin | None:
+        """Return the pin of `key`, if a frame has one."""
+        frame = self._frames.get(key)
+        return None if frame is None else dict(pins_in([frame]))[key]
 
 
 def frames_in(row: bytes | None) -> list[bytes]:

@@ -127,6 +127,18 @@ def test_all_workers_know_a_login_however_its_cookie_is_sent(start_app: StartApp
             assert asyncio.run(backends_at(node, session)) == session
 
 
+def test_no_worker_counts_a_request_right_after_a_login_as_new(start_app: StartApp) -> None:
+    node = start_app(workers=2).nodes[0]
+    wait_direct([node])
+
+    def count(kind: str) -> float:
+        return node.metric("meshlb_sticky_requests_total", session=kind)
+
+    for _ in range(40):
+        asyncio.run(backends_at(node, asyncio.run(log_in(node, 1))))
+    wait_until(lambda: count("known") == 40, "all requests are counted as known")
+
+
 def test_an_id_that_looks_like_any_parameter_is_known_at_once(
     start_mesh: StartMesh, tmp_path: Path
 ) -> None:

@@ -60,10 +60,19 @@ class DirectSessions:
             self._told[key] = Told(pin, now, process.name, process.world_time(pin.expires_at))
         elif key in self.pins and key not in self.split and pin.backend != first.pin.backend:
             self.split.add(key)
-            if self._is_maker_still_away(first, now):
+            if self._is_maker_still_away(first, now) or self._was_down(first, now):
                 return ""
             return self._unless_excused(key, first, f"{process.name} answers with {pin}", now)
         return ""
+
+    def _was_down(self, first: Told, now: float) -> bool:
+        """Return whether the session may have a stand-in for its backend, by a local pin."""
+        return any(
+            fault.kind == "backend"
+            and fault.backend == first.pin.backend
+            and fault.at <= now <= fault.until + AFTERMATH_S
+            for fault in self._mesh.log
+        )
 
     def _is_maker_still_away(self, first: Told, now: float) -> bool:
         """Return whether all hosts have crashed while only the maker's journal had the pin."""

@@ -249,9 +249,9 @@ class DirectPins:
         self._prepare_claim(proposal, method, on_done, asked_at)
 
     def _find_elsewhere(self, proposal: Proposal, now: float) -> Pin | None:
-        """Return a new pin of the proposal's session that the claimer could not see, if any.
+        """Return a pin that a peer has just made for the proposal's session, if it is known.
 
-        That is the pin of a peer, or one of this node if the claimer is a worker.
+        Once it is borrowed, a worker still cannot see it, and proposes the key again.
         """
         keys = (proposal.key, *proposal.other_keys)
         if self.intents.of_peers or self.unlogged.mirror.peers:

@@ -8,8 +8,9 @@ import pytest
 from meshlb.errors import StoreError
 from meshlb.store import LmdbPins, lock_file
 from meshlb.store.pins.packing import pack
+from meshlb.store.pins.pin_journal import BATCH_PINS_MIN
 from meshlb.store.pins.reading import PinReader
-from tests.fakes.pin_journal import begin_journal, killed
+from tests.fakes.pin_journal import add_unlogged, begin_journal, killed
 from tests.fakes.pins import NOW, a_key, a_pin
 from tests.unit.store.faults import open_files
 from tests.unit.store.pins.checks import commit
@@ -229,3 +230,18 @@ def test_a_reader_refuses_a_store_whose_journal_is_missing(store, tmp_path) -> N
         PinReader(folder)
     assert open_files(folder) == []
     assert "the journal in" in str(refusal.value)
+
+
+def test_a_reader_sees_an_unlogged_pin_also_after_a_checkpoint(
+    store: LmdbPins, other_process: OtherProcess
+) -> None:
+    begin_journal(store)
+    add_unlogged(store, a_key(), a_pin("s1"))
+    assert other_process.get(a_key()) == "s1 0"
+    for number in range(1, 3 * BATCH_PINS_MIN):
+        store.put(a_key(number + 100), a_pin("s2"))
+        store.commit()
+    assert other_process.get(a_key()) == "s1 0"
+    store.put(a_key(), a_pin("s3", epoch=1))
+    store.commit()
+    assert other_process.get(a_key()) == "s3 1"

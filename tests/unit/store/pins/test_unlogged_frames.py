@@ -5,12 +5,11 @@ from pathlib import Path
 import pytest
 
 from meshlb.core.pins.digest import live_hash
-from meshlb.core.pins.pin import Pin, record_from_pin
+from meshlb.core.pins.pin import Pin
 from meshlb.store import LmdbPins
 from meshlb.store.pins.pin_journal import BATCH_PINS_MIN
-from meshlb.wire.codec import encode_message, join
-from meshlb.wire.messages import Rank, Unlogged
-from tests.fakes.pin_journal import begin_journal, killed
+from meshlb.wire.messages import Rank
+from tests.fakes.pin_journal import add_unlogged, begin_journal, killed
 from tests.fakes.pins import NOW, a_key, a_pin
 
 KEY = a_key(10**6)
@@ -21,8 +20,7 @@ PIN = a_pin("s2", rank=Rank.PROVISIONAL, stamp_ms=round(NOW * 1000))
 def store(tmp_path: Path) -> Iterator[LmdbPins]:
     with closing(LmdbPins(tmp_path / "store")) as store:
         begin_journal(store)
-        frame = join([encode_message(Unlogged((record_from_pin(KEY, PIN, now=NOW),)))])
-        assert store.add_unlogged({KEY: PIN}, frame)
+        add_unlogged(store, KEY, PIN)
         yield store
 
 
@@ -60,3 +58,12 @@ def test_a_frame_does_not_undo_a_later_record(store: LmdbPins, tmp_path: Path) -
 def test_a_stop_makes_records_of_unlogged_pins(store: LmdbPins) -> None:
     store.close()
     assert pin_after_start(store.environment.directory) == PIN
+
+
+def test_workers_hear_of_an_unlogged_pin_but_not_ahead_of_a_commit(store: LmdbPins) -> None:
+    writes: list[bool] = []
+    store.environment.on_write.subscribe(writes.append)
+    add_unlogged(store, a_key(1), PIN)
+    store.put(KEY, a_pin("s3", epoch=1))
+    add_unlogged(store, a_key(2), PIN)
+    assert writes == [True]
