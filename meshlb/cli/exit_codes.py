@@ -54,7 +54,7 @@ FAULTY_FILE: Final = "faulty_file"
 """The code for a wrong file that is not a configuration, such as a backup."""
 
 WRONG_FILE_CODES: Final = frozenset(
-    {FAULTY_CONFIGURATION, FAULTY_FILE, "needs_upgrade", "needs_restart", "outdated"}
+    {FAULTY_CONFIGURATION, FAULTY_FILE, "usage", "needs_upgrade", "needs_restart", "outdated"}
 )
 """The codes of the refusals with exit code 2: repeating the command with this file cannot help."""
 
@@ -108,6 +108,12 @@ class CommandUsageError(click.ClickException):
     """The command line asks for something that is not possible; exit code 2."""
 
     exit_code = 2
+
+
+def file_error(message: str, error: OSError) -> NodeRefusedError:
+    """Return the error for a file: exit code 2 for a wrong path, 1 for a full or faulty disk."""
+    wrong_path = FileNotFoundError, IsADirectoryError, NotADirectoryError, PermissionError
+    return NodeRefusedError(message, code="usage" if isinstance(error, wrong_path) else "")
 
 
 class _Failure(NamedTuple):

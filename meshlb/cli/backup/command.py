@@ -29,7 +29,7 @@ from meshlb.cli.backup.archive import ArchiveError, Section
 from meshlb.cli.backup.cluster_store import ClusterStore
 from meshlb.cli.backup.tally import Tally
 from meshlb.cli.client import AdminClient, ClientTls
-from meshlb.cli.exit_codes import FAULTY_FILE, CommandUsageError, NodeRefusedError, echo
+from meshlb.cli.exit_codes import FAULTY_FILE, CommandUsageError, NodeRefusedError, echo, file_error
 from meshlb.cli.options import admin_options, take_addresses_option
 from meshlb.cli.setup.keygen import new_secret
 from meshlb.cli.setup.node_files import (
@@ -506,7 +506,8 @@ def _copy_redis(
     except sqlite3.Error as error:
         is_busy = error.sqlite_errorcode == sqlite3.SQLITE_BUSY
         reason = "another copy is using it" if is_busy else error
-        raise click.ClickException(f"--state {options.state}: {reason}") from None
+        code = FAULTY_FILE if error.sqlite_errorcode == sqlite3.SQLITE_NOTADB else ""
+        raise NodeRefusedError(f"--state {options.state}: {reason}", code=code) from None
 
 
 def _read_or_create_key(
@@ -573,4 +574,4 @@ def _reporting_file_errors(name: object) -> Iterator[None]:
     try:
         yield
     except OSError as error:
-        raise click.ClickException(f"{name}: {error.strerror or error}") from None
+        raise file_error(f"{name}: {error.strerror or error}", error) from None

@@ -11,7 +11,7 @@ import click
 lazy from cryptography.hazmat.primitives.serialization import Encoding
 
 from meshlb.cli import json_result
-from meshlb.cli.exit_codes import CommandUsageError, NodeRefusedError, echo
+from meshlb.cli.exit_codes import FAULTY_FILE, CommandUsageError, NodeRefusedError, echo, file_error
 from meshlb.cli.setup.keygen import create_kubernetes_secret
 from meshlb.cli.setup.node_files import DEFAULT_FOLDER, PUBLIC_MODE, SECRET_MODE, write_files
 from meshlb.files.foreign_paths import open_to_read
@@ -39,9 +39,9 @@ def authority_files(folder: Path) -> dict[str, tuple[int, bytes]]:
         issuer_pem = authority.chain + authority.key
         ca_pem = authority.chain
     except OSError as error:
-        raise NodeRefusedError(f"{path}: {error.strerror or error}; nothing was written") from None
+        raise file_error(f"{path}: {error.strerror or error}; nothing was written", error) from None
     except ValueError as error:
-        raise NodeRefusedError(f"{error}; nothing was written") from None
+        raise NodeRefusedError(f"{error}; nothing was written", code=FAULTY_FILE) from None
     return {ISSUER_FILE: (SECRET_MODE, issuer_pem), CA_FILE: (PUBLIC_MODE, ca_pem)}
 
 
@@ -84,7 +84,7 @@ def make_ca(folder: Path | None, kubernetes: str | None) -> None:
                     )
     except OSError as error:
         reason = f"{error.filename or folder}: {error.strerror or error}"
-        raise NodeRefusedError(f"{reason}; nothing was written") from None
+        raise file_error(f"{reason}; nothing was written", error) from None
     missing_files = {
         name: file for name, file in files.items() if not os.path.lexists(folder / name)
     }

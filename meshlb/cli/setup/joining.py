@@ -29,7 +29,13 @@ import click
 
 from meshlb.cli import json_result
 from meshlb.cli.client import AdminClient
-from meshlb.cli.exit_codes import FAULTY_CONFIGURATION, CommandUsageError, NodeRefusedError, echo
+from meshlb.cli.exit_codes import (
+    FAULTY_CONFIGURATION,
+    CommandUsageError,
+    NodeRefusedError,
+    echo,
+    file_error,
+)
 from meshlb.cli.options import secret_argument, take_addresses_option
 from meshlb.cli.pair_wording import describe_casting_vote
 from meshlb.cli.setup.authority import CA_FILE, ISSUER_FILE, authority_files
@@ -756,4 +762,4 @@ def _read_or_make_secret(path: Path, *, is_for_urls: bool = False) -> bytes:
         with open_to_read(path) as file:
             return file.read()
     except OSError as error:
-        raise NodeRefusedError(f"{path}: {error.strerror or error}; nothing was written") from None
+        raise file_error(f"{path}: {error.strerror or error}; nothing was written", error) from None

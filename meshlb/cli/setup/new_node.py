@@ -20,6 +20,7 @@ from meshlb.cli.exit_codes import (
     FAULTY_CONFIGURATION,
     IncompleteChangeError,
     NodeRefusedError,
+    file_error,
 )
 from meshlb.cli.setup.node_files import (
     CONFIG_FILE,
@@ -97,7 +98,7 @@ def new_node(folder: Path, files: Files, *, is_restore: bool = False) -> Iterato
             ) from None
         if isinstance(error, OSError):
             reason = f"{error.filename or folder}: {error.strerror or error}"
-            raise NodeRefusedError(f"{reason}; nothing was written") from None
+            raise file_error(f"{reason}; nothing was written", error) from None
         raise
     report_granted_access(grant_access_to_named_files(folder, config))
     if lacks_lines:

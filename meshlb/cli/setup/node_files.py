@@ -17,7 +17,7 @@ import click
 from click.core import ParameterSource
 
 from meshlb.cli import json_result
-from meshlb.cli.exit_codes import NodeRefusedError, echo
+from meshlb.cli.exit_codes import NodeRefusedError, echo, file_error
 from meshlb.cli.own_node import ENVIRONMENT_FILE_META_KEY
 lazy from meshlb.cli.client import AdminClient
 lazy from meshlb.config import json_schema
@@ -92,7 +92,7 @@ def writing_files(folder: Path, files: Files, *, is_for_node: bool = False) -> I
             json_result.note_change()
     except OSError as error:
         reason = f"{error.filename or folder}: {error.strerror or error}"
-        raise NodeRefusedError(f"{reason}; nothing was written") from None
+        raise file_error(f"{reason}; nothing was written", error) from None
 
 
 def _settable_owner(folder: os.stat_result) -> tuple[int, int]:

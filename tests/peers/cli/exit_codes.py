@@ -174,7 +174,7 @@ FAILURES = [
         keeps_files=True,
     ),
     Row("join --renumber --folder {etc} 127.0.0.1=192.0.2.1", 1, "Nothing was", keeps_files=True),
-    Row("keygen --output {top}/absent/key", 1, "nothing was written", keeps_files=True),
+    Row("keygen --output {top}/absent/key", 2, "nothing was written", keeps_files=True),
     Row("make-ca --folder {top}", 1, "another CA", keeps_files=True),
     Row("import {top}/haproxy.cfg --force --output {top}/pipe", 2, "next to it", pipe, True),
     Row("report {etc}/node.toml --output {top}/absent/report @", 2, "No such file"),

@@ -1,5 +1,6 @@
 """With `--json`, every command prints one object, which reports changes and errors."""
 
+import errno
 import json
 import shlex
 import socket
@@ -13,6 +14,7 @@ from click.testing import CliRunner, Result
 
 from meshlb.cli import json_result
 from meshlb.cli.commands import RootCommandGroup, main
+from meshlb.cli.exit_codes import WRONG_FILE_CODES, file_error
 from tests.fakes.node import FakeNode
 from tests.unit.cli.conftest import Invoke, command_lines
 
@@ -101,6 +103,36 @@ def test_a_refused_file_is_exit_2_with_its_faults(
         assert outcome(result) == (*WRONG_CONFIG, False)
         assert json.loads(result.stdout)["error"]["faults"] == ["first", "second"]
         assert "\nmeshlb: first\nmeshlb: second\n" in result.stderr
+
+
+@pytest.mark.parametrize(
+    ("line", "code"),
+    [
+        ("restore absent --key-file key", "usage"),
+        ("restore . --key-file key", "usage"),
+        ("restore absent --haproxy-table", "usage"),
+        ("keygen --output absent/key", "usage"),
+        ("make-ca --folder .", "faulty_file"),
+    ],
+)
+def test_a_file_that_cannot_be_used_is_exit_2(
+    invoke: Invoke,
+    ask: Invoke,
+    line: str,
+    code: str,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr("signal.signal", lambda *_: None)
+    Path("key").write_text("A" * 43 + "=")
+    Path("issuer.pem").write_text("damaged")
+    run = ask if line.startswith("restore") else invoke
+    assert outcome(run(*line.split(), "--json")) == (2, code, False)
+
+
+def test_a_full_disk_is_not_a_wrong_file() -> None:
+    assert file_error("full", OSError(errno.ENOSPC, "full")).code not in WRONG_FILE_CODES
 
 
 def test_a_secret_is_only_in_the_object(invoke: Invoke) -> None:
