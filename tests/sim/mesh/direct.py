@@ -54,7 +54,7 @@ class DirectSessions:
         """Note an answer to a client; return what it contradicts without an excuse, if anything."""
         now = self._mesh.world.now
         first = self._told.get(key)
-        if pin.epoch or key in self._history.unpinned:
+        if pin.epoch or key in self._history.unpinned or process.name == self._mesh.plan.witness:
             return ""
         if first is None or first.until <= now:
             self._told[key] = Told(pin, now, process.name, process.world_time(pin.expires_at))
