@@ -89,7 +89,7 @@ def test_a_reader_sees_no_secret_and_no_session_key(nodes: list[Node]) -> None:
         node.config.write_text(good.replace(old, new))
         assert ask(node, "main", "/v1/reload", "POST").status_code == 422
     node.config.write_text(good)
-    query = f"?pool=app&key=s3cret&url=http://{address}/go"
+    query = f"?pool=app&key=s3cret&url=http://{address}/go&backends=s1&state=draining"
     for route in (each.path for each in ROUTES if each.role == "read"):
         answer = ask(node, "reader", route.format(pool="app", backend="s1") + query)
         assert answer.status_code == 200, (route, answer.text)
