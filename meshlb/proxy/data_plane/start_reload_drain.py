@@ -548,7 +548,7 @@ class DataPlane:
         old_settings = self._settings
         self._settings = change.settings
         self.blocked.exempt_proxies_of(change.settings.listeners)
-        self._access_logs.hold_pipes(change.settings)
+        self._access_logs.release_other_pipes(change.settings)
         change.limit_plan.apply()
         self._factory.buffers.settings = change.settings.node.buffers
         for pool in changed_pools:

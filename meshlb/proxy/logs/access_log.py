@@ -238,16 +238,20 @@ class AccessLogs:
         return self._logs.setdefault(destination, AccessLog(destination, self._counters))
 
     def hold_pipes(self, settings: Settings) -> None:
-        """Keep the named pipes of `settings` open, and no others.
+        """Keep the named pipes of `settings` open. This uses the disk, so it is for a start.
 
-        This waits for no line, so that a reader outlives the old process of an upgrade.
+        It waits for no line, so that a reader outlives the old process of an upgrade. A pipe that a
+        reload adds is held from its first batch on.
         """
-        wanted = {self.log_for(table.access_log) for table in settings.access_log_tables.values()}
-        for access_log in self._logs.values():
-            if access_log in wanted:
+        for table in settings.access_log_tables.values():
+            if (access_log := self.log_for(table.access_log)) is not None:
                 access_log.hold_pipe()
-            else:
-                access_log.release_pipe()
+
+    def release_other_pipes(self, settings: Settings) -> None:
+        """Close the named pipes that `settings` no longer has."""
+        wanted = {table.access_log for table in settings.access_log_tables.values()}
+        for destination in self._logs.keys() - wanted:
+            self._logs[destination].release_pipe()
 
     async def run(self) -> None:
         """Write the queued lines about every `WRITE_EVERY_S`, until cancelled."""

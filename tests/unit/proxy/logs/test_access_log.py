@@ -260,7 +260,7 @@ def test_the_reader_of_a_named_pipe_sees_no_end_until_the_log_is_removed(tmp_pat
         assert reader.read(99) is None  # This is not the end of the input, which would be b"".
         logs.log_for(pipe).write([b"one\n"])
         assert (reader.read(99), reader.read(99)) == (b"one\n", None)
-        logs.hold_pipes(settings_with(tmp_path / "file", tmp_path))
+        logs.release_other_pipes(settings_with(tmp_path / "file", tmp_path))
         assert reader.read(99) == b""
 
 
