@@ -29,7 +29,7 @@ run, unless another peer is named. `frame` says what a bench is.
   (`overload`).
 - Ingress objects (`ingresses`): a start with 1,000 and 3,000 takes 3 and 6 s of CPU, and a new one
   0.05 s; other hosts wait at most 0.1 s, whatever a namespace applies.
-- New sessions (`sessions`): CPU 5 of HAProxy's peers, also with TLS between the nodes; 1 kB to the
+- New sessions (`sessions`): CPU 1.2 of HAProxy's peers, also with TLS between nodes; 1 kB to the
   disk for each, and 20 MB in an idle day. A killed node is ready in 3 times HAProxy's time, and an
   empty one takes 70 MB. All nodes see a pin after 1 ms, under load after 5 ms (p99, `visibility`).
 - A node starts with half of the CPU time of release eaee650. An empty one joins with a million pins
