@@ -23,7 +23,7 @@
  *   ISSUED      a backend issues the key, and its first request is that response
  *   OLD=i       member i is of 0.10.0: it only claims, and reads no intents
  *   CRASHER=i   member i crashes; MIRROR=k has its copies
- * Faults, each of which Spin must find
+ * Faults, each of which Spin must find:
  *   ONE_ASK OPEN_CLAIMS_STAY IGNORES_DISPUTE CLAIMS_AT_ONCE INTENT_FIRST IGNORES_OLD
  *   MIRRORS_UNASKED FORGETS_BEFORE_MARKERS
  */

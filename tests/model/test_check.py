@@ -10,6 +10,7 @@ from protocol.model.check import HERE, RUNS
 SPECIFICATIONS = {
     "abstention": ["values"],
     "claims": ["pins", "membership"],
+    "direct": ["direct"],
     "meeting": ["pins"],
     "pair": ["values"],
     "refutation": ["membership"],
