@@ -214,8 +214,8 @@ def markers_before_tables_have_met(put: Patch) -> None:
     """What two members have on their disks who were in sync before they met (a past fault)."""
     opened = SyncedPeers.on_stream_opened
 
-    def trusting(self: SyncedPeers, peer: Any, boot_id: Any, *, am_synced: bool) -> None:
-        opened(self, peer, boot_id, am_synced=False)
+    def trusting(self: SyncedPeers, peer: Any, boot_id: Any, **facts: bool) -> None:
+        opened(self, peer, boot_id, **facts | {"am_synced": False})
 
     put(SyncedPeers, "on_stream_opened", trusting)
 
