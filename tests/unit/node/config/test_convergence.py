@@ -212,7 +212,10 @@ async def test_an_unchanged_list_does_not_replace_one_that_a_node_has_kept_on_it
     await trio.sleep(1)
     for member in second, away:
         member.reload({USERS: ALI})
+    await trio.sleep(1)  # The record notes the reload before the other node returns.
+    assert dict(cluster.agreed.file.superseded) == {USERS: second.name}
     await reconnect(cluster, away)
+    assert users_at(cluster) == [ALI + BEA, ALI, ALI]
     await first.push(WITH_USERS + b"# more", attachments={USERS: ALI + BEA})
     assert users_at(cluster) == [ALI + BEA, ALI, ALI]
 
