@@ -79,6 +79,11 @@ class NodeRefusedError(click.ClickException):
         self.faults = tuple(faults)
         super().__init__(NEXT_LINE.join(filter(None, (message, *self.faults))))
 
+    @property
+    def exit_code(self) -> int:  # type: ignore[override]  # click declares a class variable
+        """2 if repeating the command with the same file cannot help, and otherwise 1."""
+        return 2 if self.code in WRONG_FILE_CODES else 1
+
 
 class NodeUnreachableError(NodeRefusedError):
     """Nothing accepts connections at the node's admin address."""
@@ -182,8 +187,7 @@ def _run_and_print_json(command: Callable[[], object], arguments: Sequence[str])
 def _failure_for_error(error: click.ClickException) -> _Failure:
     message = error.format_message().replace(NEXT_LINE, "\n")
     if isinstance(error, NodeRefusedError):
-        exit_code = 2 if error.code in WRONG_FILE_CODES else 1
-        return _Failure(exit_code, error.code or error.default_code, message, error.faults)
+        return _Failure(error.exit_code, error.code or error.default_code, message, error.faults)
     return _Failure(error.exit_code, ERROR_CODES[error.exit_code], message)
 
 

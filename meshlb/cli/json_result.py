@@ -57,9 +57,12 @@ _current = JsonResult()
 def collecting() -> Iterator[JsonResult]:
     """Yield an empty result for the command that runs in the block."""
     global _current
-    _current = JsonResult()
-    with redirect_stdout(sys.stdout):  # This undoes what `--json` does to `sys.stdout`.
-        yield _current
+    outer, _current = _current, JsonResult()
+    try:
+        with redirect_stdout(sys.stdout):  # This undoes what `--json` does to `sys.stdout`.
+            yield _current
+    finally:
+        _current = outer
 
 
 def json_option[R](function: Callable[..., R], *, passes_flag: bool = False) -> Callable[..., R]:
