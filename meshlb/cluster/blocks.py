@@ -1,4 +1,4 @@
-"""Brings blocks to every member, keeps them on disk, and ends them when their time is over.
+"""Brings blocks to every member, keeps them on disk, and ends them when they expire.
 
 They spread like overrides: a new order is sent to all members, each member that did not know it
 forwards it, and each new stream starts with the whole table. `core.access.blocks` decides which
@@ -191,6 +191,6 @@ class ClusterBlocks:
         )
 
     async def run(self) -> None:
-        """End each block when its time is over, until cancelled."""
+        """End each block when it expires, until cancelled."""
         self._expire()
         await self._expiry.run()

@@ -1,6 +1,6 @@
 """Pins a new key without waiting for any other node, where no other node can pin it differently.
 
-That holds for two kinds of keys. Only one node sees a backend *issue* an id. And a key that a
+Two kinds of keys allow that. Only one node sees a backend *issue* an id. And a key that a
 client brings can be *placed* by its hash while all members hash alike. Every other key is claimed:
 its primary and backup agree on a backend. `meshlb.core.pins.intents` keeps the ways apart.
 
