@@ -252,6 +252,18 @@ def test_logins_outlast_an_upgrade_and_a_stop(start_app: StartApp) -> None:
         assert asyncio.run(backends_at(node, sessions)) == sessions
 
 
+def test_the_last_logins_outlast_a_drain_of_all_backends(start_app: StartApp) -> None:
+    maker, other, _ = start_app().nodes
+    for _ in range(3):  # The pins of one turn may happen to be logged before the drain.
+        wait_direct([maker])
+        sessions = asyncio.run(log_in(maker, 5))
+        for state in ("draining", "up"):
+            for name in ("s1", "s2", "s3"):
+                path = f"/v1/pools/app/backends/{name}/state"
+                assert maker.ask(path, method="PUT", body={"state": state})[0] == 200
+            assert asyncio.run(backends_at(other, sessions)) == sessions
+
+
 def test_commands_see_the_latest_pins_of_other_nodes(start_app: StartApp) -> None:
     maker, asked, _ = start_app().nodes
     wait_direct([maker])
