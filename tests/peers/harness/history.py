@@ -38,11 +38,11 @@ def compiled(commit: str) -> Path:
     Else each of its nodes would compile it anew, which takes longer than many a test. Nodes
     that run in this folder are forked. A test that changes or upgrades the program uses `extract`.
 
-    The latest release also has its C part, as its users do; building that takes a minute.
+    Each of `RELEASES` also has its C part, as its users do; building that takes a minute.
     """
     program = with_bytecode(commit)
-    if commit == RELEASES[LATEST_RELEASE]:
-        add_module(LATEST_RELEASE, program, program, python_of(program))
+    if commit in RELEASES.values():
+        add_module(commit, program, program, python_of(program))
     return program
 
 

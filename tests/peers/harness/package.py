@@ -1,4 +1,4 @@
-"""The Debian package that `make deb` has built, later versions of it, and the last release's."""
+"""The Debian package that `make deb` has built, later versions of it, and that of 0.10.0."""
 
 import fcntl
 import shutil
@@ -12,7 +12,7 @@ import pytest
 from tests.own_network import machine_network
 from tests.peers.harness.backends import require
 from tests.peers.harness.child import REPOSITORY
-from tests.peers.harness.history import LATEST_RELEASE, RELEASES, with_bytecode
+from tests.peers.harness.history import RELEASES, with_bytecode
 
 
 def shipped_package() -> Path:
@@ -33,14 +33,14 @@ def built_package() -> Path:
     return plain
 
 
-def released_package() -> Path:
-    """Return the last release's package, as its own script builds it; the first call takes minutes.
+def package_of_0_10_0() -> Path:
+    """Return that release's package, as its own script builds it; the first call takes minutes.
 
     Call this outside of a test's network, because the script downloads libraries.
     """
     require("dpkg-deb", "gcc", "strip", "/usr/bin/python3-config")
-    source = with_bytecode(RELEASES[LATEST_RELEASE])
-    plain = REPOSITORY / "build" / f"meshlb_{LATEST_RELEASE}.deb"
+    source = with_bytecode(RELEASES["0.10.0"])
+    plain = REPOSITORY / "build" / "meshlb_0.10.0.deb"
     plain.parent.mkdir(exist_ok=True)
     with plain.with_suffix(".lock").open("w") as one_at_a_time:
         fcntl.flock(one_at_a_time, fcntl.LOCK_EX)

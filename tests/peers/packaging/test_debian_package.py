@@ -30,7 +30,7 @@ from tests.peers.harness.network import Network
 from tests.peers.harness.package import (
     built_package,
     later_version,
-    released_package,
+    package_of_0_10_0,
     shipped_package,
 )
 
@@ -200,7 +200,7 @@ def test_encrypted_connections_outlast_apt_and_end_with_the_unit(
 def test_a_file_of_0_10_0_that_lacks_a_line_stops_the_upgrade_before_anything_is_replaced(
     network: Network, tmp_path: Path, state: str
 ) -> None:
-    released = released_package()
+    released = package_of_0_10_0()
     machine = Machine("lb-1", network.host(), tmp_path / "lb-1")
     machine.boot()
     install(machine, released)
@@ -244,7 +244,7 @@ def test_a_file_of_0_10_0_that_lacks_a_line_stops_the_upgrade_before_anything_is
 def test_clients_outlast_the_upgrade_from_the_package_of_0_10_0_and_the_way_back(
     network: Network, tmp_path: Path, workers: int
 ) -> None:
-    released, new = released_package(), built_package()
+    released, new = package_of_0_10_0(), built_package()
     machine = Machine("lb-1", network.host(), tmp_path / "lb-1")
     machine.boot()
     address = machine.host.address

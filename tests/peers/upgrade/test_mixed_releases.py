@@ -81,7 +81,7 @@ def test_a_block_names_the_older_member_which_enforces_it_after_its_upgrade(
     plan = Plan(backends=start_backends("plain", 1), workers=0, secret=new_secret())
     mesh = Mesh(tmp_path, plan, size=2)
     newer, older = mesh.nodes
-    older.cwd = compiled(RELEASES[LATEST_RELEASE])
+    older.cwd = compiled(RELEASES["0.10.0"])
     mesh.start()
 
     def statuses() -> list[int]:

@@ -4,9 +4,10 @@ import shutil
 import socket
 from pathlib import Path
 
+from meshlb.version import OLDEST_RELEASE
 from tests.peers.harness.child import REPOSITORY, wait_until
 from tests.peers.harness.commands import meshlb
-from tests.peers.harness.history import LATEST_RELEASE, RELEASES, extract
+from tests.peers.harness.history import RELEASES, extract
 from tests.peers.harness.mesh import START_PATIENCE_S, Mesh, Plan, new_secret, replace_in_file
 
 TABLES = """
@@ -18,7 +19,7 @@ routes = [{{ answer = {{ status = 200 }} }}]
 
 
 def test_one_node_upgrades_all_and_takes_them_back(tmp_path: Path) -> None:
-    old = extract(RELEASES[LATEST_RELEASE], tmp_path / "old", "meshlb")
+    old = extract(RELEASES[OLDEST_RELEASE], tmp_path / "old", "meshlb")
     mesh = Mesh(tmp_path, Plan(secret=new_secret(), witness="lb-3", tables=TABLES.format))
     first, second, witness = mesh.nodes
     installed = tmp_path / "installed" / "meshlb"
@@ -57,16 +58,16 @@ def test_one_node_upgrades_all_and_takes_them_back(tmp_path: Path) -> None:
     second.config.write_text(text.replace("[node]", "[node]\nephemeral = false"))
     installed.rename(tmp_path / "new")
     (old / "meshlb").rename(installed)
-    for words in (("--check-for", LATEST_RELEASE), ("--all",)):
+    for words in (("--check-for", OLDEST_RELEASE), ("--all",)):
         said = upgrade(*words, status=2)
         assert "line 3: node.ephemeral" in said
-    assert LATEST_RELEASE not in {node.status()["version"] for node in mesh.nodes}
+    assert OLDEST_RELEASE not in {node.status()["version"] for node in mesh.nodes}
     second.config.write_text(text)
     upgrade("--all", status=0)
-    assert {node.status()["version"] for node in mesh.nodes} == {LATEST_RELEASE}
+    assert {node.status()["version"] for node in mesh.nodes} == {OLDEST_RELEASE}
 
     shutil.rmtree(installed)
     (tmp_path / "new").rename(installed)
     assert upgrade("--all", status=0).endswith("done: upgraded lb-1, lb-2, lb-3\n")
-    assert LATEST_RELEASE not in {node.status()["version"] for node in mesh.nodes}
+    assert OLDEST_RELEASE not in {node.status()["version"] for node in mesh.nodes}
     assert "downgrade all nodes to 0.10.0 first" in upgrade("--check-for", "0.9.1", status=1)

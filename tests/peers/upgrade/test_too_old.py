@@ -8,12 +8,12 @@ from pathlib import Path
 
 import pytest
 
-from meshlb.version import UPGRADE_PATH
+from meshlb.version import OLDEST_RELEASE, UPGRADE_PATH
 from tests.peers.conftest import StartBackends
 from tests.peers.harness.backends import require
 from tests.peers.harness.child import REPOSITORY, wait_until
 from tests.peers.harness.commands import meshlb
-from tests.peers.harness.history import LATEST_RELEASE, RELEASES, TOO_OLD, compiled, extract
+from tests.peers.harness.history import RELEASES, TOO_OLD, compiled, extract
 from tests.peers.harness.mesh import Mesh, Node, Plan, new_secret
 from tests.peers.harness.ports import free_port
 from tests.peers.harness.sessions import ask_anybody, keys
@@ -59,7 +59,7 @@ def test_new_nodes_found_no_second_cluster_next_to_an_old_node(
         assert UPGRADE_PATH in node.output()
 
     assert old.terminate() == 0
-    old.cwd = compiled(RELEASES[LATEST_RELEASE])
+    old.cwd = compiled(RELEASES[OLDEST_RELEASE])
     mesh.start_again([old])
     mesh.wait_for_votes()
     assert not any(names_the_way(node, "/v1/findings", old) for node in new)
@@ -73,7 +73,7 @@ def test_an_old_voter_that_returns_counts_as_absent_and_stops_upgrades_next_to_i
     old, *others = mesh.nodes
     old.cwd = compiled(TOO_OLD)
     for node in others:
-        node.cwd = compiled(RELEASES[LATEST_RELEASE])
+        node.cwd = compiled(RELEASES[OLDEST_RELEASE])
     mesh.start_voting()
     sessions = asyncio.run(ask_anybody(mesh.doors, KEYS))
     for words in (("upgrade",), ("upgrade", "--all")):

@@ -6,7 +6,6 @@ from dataclasses import replace
 from pathlib import Path
 
 from tests.peers.harness.backends import require, tool
-from tests.peers.harness.c_part import add_module
 from tests.peers.harness.child import REPOSITORY, wait_until
 from tests.peers.harness.history import RELEASES, compiled
 from tests.peers.harness.loaded import Loader
@@ -34,10 +33,7 @@ class Program:
 
     def __init__(self, version: str) -> None:
         self.version = version
-        folder = REPOSITORY
-        if version != CHECKOUT:
-            folder = compiled(RELEASES[version])
-            add_module(version, folder, folder, python_of(folder))
+        folder = REPOSITORY if version == CHECKOUT else compiled(RELEASES[version])
         self.unit = (folder / "docs" / "meshlb.service").read_text()
         self.loader = Loader(folder, python=python_of(folder), new_sessions=True)
 
