@@ -5,6 +5,7 @@ again. That needs no `--force` if the operator has edited the node's own file, o
 numbered push, and if it lets no removed user or token in again.
 """
 
+import os
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
@@ -19,6 +20,7 @@ from meshlb.config.kept_files import kept_path
 from meshlb.config.loader import read_content, read_users
 from meshlb.config.named_files import plain_path
 from meshlb.core.configuration.common_file import MAIN_FILE_LABEL, PushedFile
+from meshlb.node.config.inline_credentials import revived_inline
 
 ADMITTING_FILES: Final = frozenset(
     ("users_file", "token_file", "password_file", "client_ca", "issuer_file")
@@ -62,7 +64,16 @@ def revived_credentials(file: PushedFile, last_push: PushedFile, config: ConfigF
         if _secrets_in(documents) - _secrets_in(current):
             revived.add("a secret in cluster.secrets")
         revived |= _raised_roles(documents, current) | _lifted_revocations(documents, current)
+    for current in filter(None, (last_documents, _shared_documents(config))):
+        revived |= revived_inline(documents, current)
     return sorted(revived)
+
+
+def _shared_documents(config: ConfigFile) -> list[dict[str, Any]]:
+    """Return the parsed files in force, without those that no push carries or replaces."""
+    folder = config.path.absolute().parent
+    contents = {os.path.relpath(path, folder): content for path, content in config.contents.items()}
+    return parse_push(contents[config.path.name], contents)[1] if contents else []
 
 
 def _replaced_certificates(earlier: Sequence[Document], current: Sequence[Document]) -> set[str]:

@@ -10,6 +10,7 @@ from meshlb.errors import AdminError
 from meshlb.node.config.push_history import PUSHES_MAX
 from meshlb.views import PushView
 from tests.fakes.certificates import Authority
+from tests.unit.config.samples import SECRET
 from tests.unit.node.config.pushing_cluster import (
     ALI,
     BEA,
@@ -27,6 +28,9 @@ from tests.unit.node.config.pushing_cluster import (
 from tests.unit.node.config.pushing_cluster import cluster as cluster
 
 USERS = "lists/users"
+CLUSTER_TABLE = (
+    f'[cluster]\nname = "shop"\nbind = "127.0.0.1:7946"\nsecrets = ["{SECRET}"]\n'.encode()
+)
 WITH_PAGE = NEW_FILE.replace(b"bind", b'error_pages = { maintenance = "closed.html" }\nbind')
 NO_TOKEN = NEW_FILE + b'[admin]\ntoken_file = "../token"\n'
 WITH_TOKEN = NO_TOKEN + b'tokens = [{ name = "ci", role = "read", token_file = "ci.token" }]\n'
@@ -189,6 +193,42 @@ async def test_only_force_undoes_a_new_certificate_a_lower_role_or_a_further_crl
     await go_back(first, 1, is_forced=True)
     if change != "certificate":
         await go_back(first, 2)  # The stricter one needs no force.
+
+
+def with_route(route: str) -> bytes:
+    routes = b'routes = [{ path = "/api", %s }]\n' % route.encode()
+    return NEW_FILE.replace(b"bind", routes + b"bind") + CLUSTER_TABLE
+
+
+@pytest.mark.parametrize("way", ["back-to", "edit", "back-to after a reload"])
+async def test_a_replaced_key_in_a_route_returns_only_by_force(
+    mock_clock: MockClock, cluster: Cluster, way: str
+) -> None:
+    first = cluster.members[NAMES[0]]
+    before, after = (
+        with_route(f'pool = "app", header = {{ X-Key = "{key}" }}') for key in ("leaked", "fresh")
+    )
+    await push_own_files(first, before, {})
+    if way == "back-to after a reload":
+        first.reload({"node.toml": after})
+    else:
+        await push_own_files(first, after, {})
+    with pytest.raises(AdminError, match="would accept a key in the header x-key again"):
+        await (push_own_files(first, before, {}) if way == "edit" else go_back(first, 1))
+    await go_back(first, 1, is_forced=True)
+    assert cluster.all_use(before)
+
+
+async def test_a_refused_key_in_a_file_that_no_push_carries_does_not_hinder_going_back(
+    mock_clock: MockClock, cluster: Cluster, tmp_path: Path
+) -> None:
+    first = cluster.members[NAMES[0]]
+    route = 'routes = [{ header = { X-Key = "leaked" }, refuse = 403 }]'
+    (local := tmp_path / "local.toml").write_text(f'[[listener]]\nname = "web"\n{route}')
+    main = f'include = ["{local}"]\n'.encode() + NEW_FILE + CLUSTER_TABLE
+    await first.push(main)
+    await first.push(main + b"# 2")
+    assert (await go_back(first, 1)).number == 3
 
 
 async def test_the_history_has_the_last_ten_pushes_with_their_changes_and_no_secret(
