@@ -4,8 +4,8 @@ Each member that has applied the last push reports the files in which it differs
 usually there are none. Suppose a tool removes a user at two nodes of three. These two report the
 same fingerprint for the list, and `meshlb status` names the third node.
 
-Watched certificates, and certificates that the last push has not sent, may differ between nodes. Of
-other files that it has not sent, including the CAs and revocation lists for clients, only content
+Watched certificates, and certificates that the last push has not sent, may differ between nodes;
+the CAs and revocation lists for clients may not. Of other files that it has not sent, only content
 that an earlier push has left behind is a difference.
 
 Spec: protocol/spec/broadcast.md, B171.
@@ -127,7 +127,8 @@ def files_left_behind(
 
 
 def _may_differ(file: NamedFile, *, is_sent: bool, is_watched: bool) -> bool:
-    return file.is_for_tls and (is_watched or not (is_sent or file.is_for_client_checks))
+    # A node with an old CA or revocation list lets in clients that the others refuse.
+    return file.is_for_tls and not file.is_for_client_checks and (is_watched or not is_sent)
 
 
 def _fingerprint(push: PushedFile, file: NamedFile) -> bytes:

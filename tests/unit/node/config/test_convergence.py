@@ -183,11 +183,13 @@ async def test_certificates_may_differ_if_they_are_watched_or_were_not_sent(
     assert [*first.pushing.differing_members()] == (["lb-2"] if is_outside_by == "nothing" else [])
 
 
-async def test_revocation_lists_are_still_compared_after_a_push_without_files(
-    mock_clock: MockClock, cluster: Cluster, tmp_path: Path
+@pytest.mark.parametrize("node_table", [b"", b"[node]\nwatch_certificates = true\n"])
+async def test_revocation_lists_are_compared_even_if_watched_or_after_a_push_without_files(
+    mock_clock: MockClock, cluster: Cluster, tmp_path: Path, node_table: bytes
 ) -> None:
     first, second, _ = cluster.members.values()
     main = WITH_TLS.replace(b'"key" }', b'"key", client_ca = "ca", client_crl = "crl" }')
+    main += node_table
     files = pair_for(tmp_path, "shop.example")
     ca = Authority(tmp_path)
     files |= {"ca": ca.ca.read_bytes(), "crl": ca.revoking()}
@@ -197,9 +199,11 @@ async def test_revocation_lists_are_still_compared_after_a_push_without_files(
     for member in first, second:
         member.reload({"crl": newer})
     await trio.sleep(1)
+    named = {"lb-3": "it differs from lb-1 in the file crl"}
+    assert first.pushing.differing_members() == named
     await first.push(main + b"# more")
     await trio.sleep(1)
-    assert first.pushing.differing_members() == {"lb-3": "it differs from lb-1 in the file crl"}
+    assert first.pushing.differing_members() == named
 
 
 async def test_an_unchanged_list_does_not_replace_one_that_a_node_has_kept_on_its_return(
