@@ -12,6 +12,7 @@ from dataclasses import replace
 from pathlib import Path
 from xml.etree import ElementTree
 
+from meshlb.cli import json_result
 from meshlb.cli.drill.markup import tag
 from meshlb.cli.drill.nodes import redact_url
 from meshlb.cli.drill.page import page
@@ -72,6 +73,7 @@ class ReportFiles:
             try:
                 if not skip_pipes or path.is_file() or not path.exists():
                     with open(path, "w", encoding="utf-8", opener=open_report) as file:
+                        json_result.note_change()
                         file.write(render(report))
             except OSError as error:
                 failures.append(f"cannot write the report {path}: {error.strerror}")

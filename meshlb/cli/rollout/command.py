@@ -240,6 +240,7 @@ def _options_for_report(options: dict[str, Any]) -> dict[str, str]:
 def _write_report(path: Path, report: RolloutReport) -> None:
     try:
         with open(path, "w", encoding="utf-8", opener=open_report) as file:
+            json_result.note_change()
             file.write(html_page(report))
     except OSError as error:
         raise CommandUsageError(f"cannot write the report {path}: {error.strerror}") from None

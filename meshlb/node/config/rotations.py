@@ -339,21 +339,29 @@ class CredentialRotator(RotationFollower):
         Raises:
             AdminError: nothing has changed, unless the error says so.
         """
+        may_be_stored = False
         try:
             await self._apply_stored_rotations()
             file, rotation = await self._next_step(label, finish=finish)
             is_new = rotation != self._latest_rotation(file)
             if is_new:
                 await self._dry_run(rotation)
+                may_be_stored = True  # A write that fails may still take effect later.
                 await self._update_rotations(partial(with_rotation, rotation))
         except (ValuesError, StoreError) as error:
             message = f"the nodes cannot agree now ({error}); run this again once they can"
-            raise AdminError(409, "no_majority", message) from None
+            if may_be_stored:
+                message += ", as the step may still take effect"
+            raise AdminError(409, "no_majority", message, has_changed=may_be_stored) from None
 
-        # The stored rotation wins, in case another node has begun one at the same time.
-        reports, faults, absent = await self._query_nodes(
-            self._latest_rotation(file) or rotation, is_trial=False
-        )
+        try:
+            # The stored rotation wins, in case another node has begun one at the same time.
+            reports, faults, absent = await self._query_nodes(
+                self._latest_rotation(file) or rotation, is_trial=False
+            )
+        except AdminError as error:  # A lockdown has begun meanwhile.
+            error.has_changed |= may_be_stored
+            raise
         return RotationView(
             file=str(file_for_clients(file)),
             is_repeated=not is_new,

@@ -93,6 +93,19 @@ def test_every_command_ends_with_one_object_while_the_node_is_down(
     assert outcome(invoke(*words, "--nonsense", "--json")) == (*USAGE, False)
 
 
+@pytest.mark.parametrize(
+    "line", ["rollout --dry-run --deploy false", "drill --url http://127.0.0.1:{port}"]
+)
+def test_a_written_report_is_a_change(
+    invoke: Invoke, line: str, closed_port: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("signal.signal", lambda *_: None)
+    monkeypatch.setenv("MESHLB_ADMIN", f"127.0.0.1:{closed_port}")
+    report = tmp_path / "report.html"
+    result = invoke(*line.format(port=closed_port).split(), "--report", str(report), "--json")
+    assert (outcome(result), report.exists()) == ((*UNREACHABLE, True), True)
+
+
 def test_a_refused_file_is_exit_2_with_its_faults(
     ask: Invoke, node: FakeNode, tmp_path: Path
 ) -> None:

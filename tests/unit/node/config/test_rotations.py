@@ -18,7 +18,7 @@ from meshlb.config.credential_files import HISTORY_MAX, CredentialFile
 from meshlb.config.kept_files import with_snapshots_if_needed
 from meshlb.core.configuration.common_file import AgreedFile, AttachedFile, PushedFile
 from meshlb.core.consensus.value import Value
-from meshlb.errors import AdminError, ConfigError
+from meshlb.errors import AdminError, ConfigError, NoMajorityError
 from meshlb.hooks import LateBound
 from meshlb.model import NodeName
 from meshlb.monitoring.rules.reloads import config_change_findings
@@ -302,6 +302,28 @@ async def test_a_forgotten_or_failed_rotation_is_a_finding(
     node.keys = SimpleNamespace(is_locked_down=False, refuse_in_lockdown=Mock(side_effect=refusals))
     with pytest.raises(AdminError, match="meanwhile"):
         await rotator.rotate("redis-password", finish=False)
+
+
+@pytest.mark.parametrize("fails_at", ["read", "write", "lockdown"])
+async def test_a_failed_rotation_counts_as_a_change_once_it_may_be_stored(
+    config: Path, fails_at: str
+) -> None:
+    node = node_with_rotations(config)
+
+    async def change(key: bytes, step: Any) -> Any:
+        stored, rotations = step(None)
+        if fails_at == ("read" if stored is None else "write"):
+            raise NoMajorityError("no answer")
+        return rotations
+
+    node.change, node.proxies = change, list
+    refusals = [None, AdminError(409, "stolen", "a lockdown has begun since the dry run")]
+    node.keys = SimpleNamespace(is_locked_down=False, refuse_in_lockdown=Mock(side_effect=refusals))
+    rotator = CredentialRotator(node, node, values=node, reloader=node)
+    rotator._inquiry = SimpleNamespace(ask=AsyncMock(return_value=({}, {})))
+    with pytest.raises(AdminError) as caught:
+        await rotator.rotate("token", finish=False)
+    assert caught.value.has_changed == (fails_at != "read")
 
 
 def test_a_rotation_keeps_the_fields_of_a_later_release() -> None:
