@@ -119,7 +119,7 @@ class Drafts:
     def __init__(self, journal_anchor: Path, files: Mapping[Path, FileChange]) -> None:
         """Prepare to change `files`; the journal will be next to the file `journal_anchor`."""
         self._journal_anchor = journal_anchor.absolute()
-        self._files = files
+        self.files = files
         self._created_folders: list[Path] = []
         """The folders that were created for the drafts, the innermost last."""
         self._target_by_draft: dict[str, str] = {}
@@ -128,7 +128,7 @@ class Drafts:
         """The new path of each file that will be set aside."""
 
     def __bool__(self) -> bool:
-        return bool(self._files)
+        return bool(self.files)
 
     def write(self) -> None:
         """Write all drafts. Missing folders are created, if they are below the journal's folder.
@@ -136,7 +136,7 @@ class Drafts:
         Raises:
             OSError: a draft cannot be written; the error has the path of its target.
         """
-        for path, change in self._files.items():
+        for path, change in self.files.items():
             try:
                 if isinstance(change, SetAside):
                     self._new_name_by_path[str(path)] = str(change.new_path)

@@ -11,6 +11,7 @@ their files. The `own_file` has the options of this node alone, and no push repl
 import errno
 import itertools
 import os
+from collections.abc import Container
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
@@ -270,11 +271,11 @@ def _compares_tables(settings: Settings) -> bool:
     return settings.cluster is not None and not settings.cluster.witness and not is_pod
 
 
-def unused_backup_path(path: Path, number: int) -> Path:
+def unused_backup_path(path: Path, number: int, *, reserved: Container[Path] = ()) -> Path:
     """Return an unused path for the copy of the file that push `number` replaces."""
     candidate = base = path.with_name(f"{path.name}{BACKUP_INFIX}{number}")
     for count in itertools.count(1):
-        if not os.path.lexists(candidate):
+        if not (os.path.lexists(candidate) or candidate in reserved):
             return candidate
         candidate = base.with_name(f"{base.name}-{count}")
     raise AssertionError

@@ -23,7 +23,11 @@ from meshlb.core.configuration.common_file import MAIN_FILE_LABEL, AgreedFile, P
 from meshlb.errors import ConfigError, StoreError
 from meshlb.files.disk_threads import in_own_thread
 from meshlb.node.config.applied_push import PushRecord
-from meshlb.node.config.pushed_files import attachment_writes, missed_attachment_writes
+from meshlb.node.config.pushed_files import (
+    attachment_writes,
+    keep_unpushed_contents,
+    missed_attachment_writes,
+)
 from meshlb.node.config.pushed_includes import edited_since, include_changes_for
 from meshlb.node.config.reloading import Reloader
 
@@ -268,7 +272,16 @@ class PushApplier:
                 copy=str(backup_path),
             )
         if drafts:
+            copies = keep_unpushed_contents(
+                self._file.path, file, agreed, self._record.applied.attachments, drafts.files
+            )
             drafts.commit()
+            if copies:
+                _log.warning(
+                    "a push has replaced files that did not come from a push; saved copies",
+                    number=agreed.number,
+                    copies=[*map(str, copies)],
+                )
             drafts.clean_up()  # Before the push is reported as done.
         if not has_same_content:
             self._file.replace(content)

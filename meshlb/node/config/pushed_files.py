@@ -20,7 +20,7 @@ from typing import Final, NamedTuple
 from meshlb.config import includes
 from meshlb.config.attached_files import path_inside
 from meshlb.config.credential_files import digest_of, read_history, was_replaced
-from meshlb.config.drafts import NewFile
+from meshlb.config.drafts import FileChange, NewFile, write_new
 from meshlb.config.file import BACKUP_INFIX, unused_backup_path
 from meshlb.config.loader import read_content
 from meshlb.core.configuration.common_file import AgreedFile, PushedFile, fingerprint_of
@@ -211,6 +211,46 @@ def missed_attachment_writes(
             )
         to_write |= _writes_for(item, agreed.number, skips_backup=item.is_as_applied)
     return to_write
+
+
+def keep_unpushed_contents(
+    config_path: Path,
+    file: PushedFile,
+    agreed: AgreedFile,
+    applied: Mapping[str, FileVersion],
+    changes: Mapping[Path, FileChange],
+) -> list[Path]:
+    """Return the copies of the files that `changes` overwrite, and no push has written.
+
+    `changes` were planned before the trial, which may take a minute. A file that a tool has written
+    since then has no copy among them, and gets one now. This blocks.
+
+    Raises:
+        OSError: a copy cannot be written.
+    """
+    planned = {
+        change.content: path for path, change in changes.items() if isinstance(change, NewFile)
+    }
+    copies: dict[Path, Path] = {}
+    for name, attached in file.attachments.items():
+        path = path_inside(name, config_path.absolute().parent)
+        if path is None or path not in changes or path in copies:
+            continue
+        try:
+            content = read_content(path)
+        except ValueError:
+            continue  # The file is new.
+        item = _DifferingFile(
+            name, path, attached.content, content, applied.get(name), is_changed=True
+        )
+        if content == attached.content or item.is_known_outdated(agreed):
+            continue
+        if content in planned:
+            copies[path] = planned[content]
+        else:
+            copies[path] = unused_backup_path(path, agreed.number, reserved=changes)
+            write_new(copies[path], NewFile(content, path.stat().st_mode & 0o777))
+    return [*copies.values()]
 
 
 def _differing_attachments(

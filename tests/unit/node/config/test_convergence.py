@@ -2,9 +2,11 @@
 
 from dataclasses import replace
 from pathlib import Path
+from typing import Any
 
 import pytest
 import trio
+from structlog.testing import capture_logs
 from trio.testing import MockClock
 
 from meshlb.core.configuration.common_file import MAIN_FILE_LABEL, digest_of, pack
@@ -222,6 +224,39 @@ async def test_an_unchanged_list_does_not_replace_one_that_a_node_has_kept_on_it
     assert users_at(cluster) == [ALI + BEA, ALI, ALI]
     await first.push(WITH_USERS + b"# more", attachments={USERS: ALI + BEA})
     assert users_at(cluster) == [ALI + BEA, ALI, ALI]
+
+
+@pytest.mark.parametrize("name", [USERS, "d/a.toml"])
+@pytest.mark.parametrize("when", ["before", "during", "before and during", "never"])
+async def test_a_node_that_catches_up_keeps_and_logs_a_copy_of_what_a_tool_has_written(
+    mock_clock: MockClock, cluster: Cluster, name: str, when: str
+) -> None:
+    first, _, away = cluster.members.values()
+    main = b'include = ["d/*.toml"]\n' + WITH_USERS
+    await first.push(main, attachments={USERS: ALI + BEA, "d/a.toml": b"# 1"})
+    await trio.sleep(1)
+    cluster.live.remove(away.name)
+    away.is_deaf = away.is_cut_off = True
+    await first.push(main, attachments=(pushed := {USERS: ALI, "d/a.toml": b"# 2"}))
+    path = away.file.path.parent / name
+    try_settings = away.try_pushed_settings
+
+    async def try_while_a_tool_writes(*arguments: Any, **options: Any) -> None:
+        path.write_text("# during")
+        await try_settings(*arguments, **options)
+
+    if "before" in when:
+        path.write_text("# before")
+    if "during" in when:
+        away.try_pushed_settings = try_while_a_tool_writes
+    with capture_logs() as events:
+        await reconnect(cluster, away)
+
+    written = [f"# {word}" for word in ("before", "during") if word in when]
+    kept = {str(copy): copy.read_text() for copy in path.parent.glob(f"{path.name}.before-push-*")}
+    logged = [kept[copy] for event in events for copy in event.get("copies", ())]
+    assert path.read_bytes() == pushed[name]
+    assert ({*kept.values()} - {"# 1"}, logged) == ({*written}, written[-1:])
 
 
 async def test_only_a_forced_push_replaces_a_certificate_by_that_of_another_site(
