@@ -46,11 +46,15 @@ class RedisGate:
 
     def allows_address(self, client: str) -> bool:
         """Return whether blocks and lists allow the client; the lists allow no unknown one."""
-        if self._blocked and self._blocked.has(client.encode()):
+        if self.is_blocked(client):
             return False
         return not self._has_address_rules or (
             bool(client) and self._networks.allows_client(client.encode())
         )
+
+    def is_blocked(self, client: str) -> bool:
+        """Return whether `meshlb block` refuses the client."""
+        return bool(self._blocked) and self._blocked.has(client.encode())
 
     def is_within_rate(self, client: str) -> bool:
         """Count a new connection, and return whether `limit` allows it."""

@@ -11,6 +11,7 @@ PROTOCOL: Final = "Redis"
 REFUSALS: Final = {
     Reason.CONNECTION_LIMIT: "ERR max number of clients reached",
     Reason.ADDRESS_DENIED: "ERR connections from this address are not allowed",
+    Reason.BLOCKED: "ERR connections from this address are not allowed",
     Reason.RATE_LIMIT: "ERR too many new connections from this address; try again later",
     Reason.NOT_TLS: "ERR this port requires TLS; use rediss://, or redis-cli --tls",
 }
@@ -21,7 +22,11 @@ class ClientGate(Protocol):
     """Admits and logs Redis connections. Each `client` is an IP address; empty if it is unknown."""
 
     def allows_address(self, client: str) -> bool:
-        """Return whether the options `from` and `not_from` allow the client's address."""
+        """Return whether blocks, `from` and `not_from` allow the client's address."""
+        ...
+
+    def is_blocked(self, client: str) -> bool:
+        """Return whether `meshlb block` refuses the client's address."""
         ...
 
     def is_within_rate(self, client: str) -> bool:

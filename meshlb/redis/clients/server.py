@@ -617,7 +617,7 @@ class RedisServer:
         if self._gate is None or not is_new:  # `_is_still_admitted` checks handed-over clients.
             return None
         if not self._gate.allows_address(address):
-            reason = Reason.ADDRESS_DENIED
+            reason = Reason.BLOCKED if self._gate.is_blocked(address) else Reason.ADDRESS_DENIED
         elif not self._gate.is_within_rate(address):
             reason = Reason.RATE_LIMIT
         else:

@@ -2,14 +2,16 @@
 
 import asyncio
 import json
+import socket
 from pathlib import Path
 
-from tests.peers.conftest import StartBackends
+from tests.peers.conftest import StartBackends, StartNode
 from tests.peers.harness.child import wait_until
 from tests.peers.harness.commands import meshlb
 from tests.peers.harness.http import fetch
 from tests.peers.harness.mesh import Mesh, Node, Plan, new_secret, replace_in_file
 from tests.peers.harness.network import Network
+from tests.peers.harness.ports import free_port
 from tests.peers.harness.site import NetworkedMesh
 from tests.peers.harness.upgrades import upgrade
 
@@ -110,6 +112,15 @@ def test_a_single_node_keeps_its_blocks_and_starts_without_a_damaged_file(
     mesh.start_again([node])
     assert status_for(node, THIEF) == 200
     assert "cannot read the saved blocks" in node.output()
+
+
+def test_the_redis_port_counts_a_blocked_client_as_blocked(start_node: StartNode) -> None:
+    port = free_port()
+    node = start_node(tables=lambda _: "", pubsub_port=port)
+    said(node, "block", THIEF)
+    with socket.create_connection((node.redis_host, port), source_address=(THIEF, 0)) as client:
+        assert b"not allowed" in client.recv(100)
+    assert node.metric("meshlb_outcomes_total", reason="blocked") == 1
 
 
 def test_both_sides_of_a_partition_block_and_lift_and_agree_afterwards(tmp_path: Path) -> None:
