@@ -429,8 +429,17 @@ def link_pools(settings: Settings, pools: Mapping[PoolName, Pool]) -> None:
         if listener.protocol != "udp"
         for name in listener.pools
     }
+    # The limits of Kubernetes objects count by address.
+    limited_by_session = {
+        name
+        for listener in settings.listeners
+        for route in listener.routes
+        if route.limit is not None and route.limit.by == "session"
+        for name in route.pools
+    }
     for name, pool in pools.items():
         pool.has_tcp_clients = name in tcp_pools
+        pool.chooser.has_session_limit = name in limited_by_session
     _link_splits(settings, pools)
     _link_old_proxy_cookies(pools)
 

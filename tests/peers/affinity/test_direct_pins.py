@@ -264,6 +264,20 @@ def test_the_last_logins_outlast_a_drain_of_all_backends(start_app: StartApp) ->
             assert asyncio.run(backends_at(other, sessions)) == sessions
 
 
+def test_a_limit_by_session_knows_a_login_at_the_other_nodes(start_app: StartApp) -> None:
+    limit = '{ requests = 20, per = "1d", by = "session" }'
+    routes = f'routes = [{{ path = "/api", pool = "app", limit = {limit} }}]'
+    maker, other, _ = start_app(listener=routes).nodes
+
+    async def visit() -> int:
+        (cookie,) = await log_in(maker, 1)
+        await asyncio.sleep(0.02)
+        return (await fetch(other.door, "/api", fields={"Cookie": cookie})).status
+
+    assert {asyncio.run(visit()) for _ in range(100)} == {200}
+    assert direct_pins(maker) == 0
+
+
 def test_commands_see_the_latest_pins_of_other_nodes(start_app: StartApp) -> None:
     maker, asked, _ = start_app().nodes
     wait_direct([maker])
