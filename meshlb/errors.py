@@ -103,7 +103,10 @@ class AdminError(MeshlbError):
 
 
 class NoQuorumError(MeshlbError):
-    """`mode = "strict"`: a new session was refused for lack of a majority; nothing was changed."""
+    """`mode = "strict"`: a new session was refused for lack of a majority; nothing was changed.
+
+    In any mode, this also ends a fetch that has found no pin; see `FETCH_BACKEND`.
+    """
 
 
 class ListenError(MeshlbError):

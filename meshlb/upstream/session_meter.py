@@ -12,6 +12,7 @@ from typing import Final
 from meshlb.core.affinity.decision import Decision
 from meshlb.core.affinity.diagnosis.samples import SessionSample
 from meshlb.core.affinity.learning.json_ids import IdOutcome
+from meshlb.core.pins.pin import FETCH_BACKEND
 from meshlb.model import BackendState
 from meshlb.native import c_struct
 from meshlb.net.deferred import DeferredCalls
@@ -94,8 +95,10 @@ class SessionMeter:
 
     def count(self, decision: Decision[Backend]) -> None:
         """Count a new `decision`, unless no backend is available; see `count_session` in C."""
-        # A proposal is a pin that the cluster has yet to agree on.
-        if decision.backend is None and decision.proposal is None:
+        # A proposal is a pin that the cluster has yet to agree on. A fetch is counted when it ends.
+        if decision.backend is None and (
+            decision.proposal is None or decision.proposal.backend == FETCH_BACKEND
+        ):
             return
         if decision.key is None:
             self.keyless += 1

@@ -77,8 +77,6 @@ class WeightOrder(ReceiptView):
 )
 async def _set_state(call: Call) -> BackendOrder:
     """Set the state of a backend."""
-    # A node that has no backend for new sessions does not ask its peers for their latest pins.
-    await call.mesh.table.catch_up()
     call.backend()  # Refuse an unknown backend before waiting for the body.
     state = await _requested_state(call)
     pool, backend = call.backend()  # Look it up again, as a reload may have replaced it meanwhile.
@@ -101,8 +99,6 @@ async def _set_state(call: Call) -> BackendOrder:
 )
 async def _set_all_states(call: Call) -> PoolOrder:
     """Set the state of all backends of a pool."""
-    # A node that has no backend for new sessions does not ask its peers for their latest pins.
-    await call.mesh.table.catch_up()
     call.pool()  # Refuse an unknown pool before waiting for the body.
     state = await _requested_state(call)
     pool = call.pool()  # Look it up again, as a reload may have replaced it meanwhile.

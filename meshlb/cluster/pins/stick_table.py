@@ -28,6 +28,7 @@ from meshlb.cluster.pins.replicated_pins import ReplicatedPins
 from meshlb.core.membership.membership import Membership
 from meshlb.core.pins.intents import CLAIMING, Method
 from meshlb.core.pins.pin import (
+    FETCH_BACKEND,
     INQUIRY_BACKEND,
     Pin,
     Proposal,
@@ -77,6 +78,10 @@ class MemberTable:
         """
         if proposal.backend == INQUIRY_BACKEND:
             self._answer_inquiry(proposal, on_done)
+        elif proposal.backend == FETCH_BACKEND:
+            self._pins.direct.fetch(
+                proposal, lambda pin: on_done(pin or NoQuorumError("the key has no pin"))
+            )
         else:
             self._claim_unless_refused(proposal, method, on_done)
 

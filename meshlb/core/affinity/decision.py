@@ -11,9 +11,12 @@ set show which kind of decision it is:
 | pinned      | set       | set   | set      |            | the request follows its pin           |
 | minted      | set       | set   | any      |            | a new key for `cookie`; no claim      |
 | claim       |           | set   |          | set        | the key has no pin that can be used   |
+| fetch       |           | set   |          | set        | no new session may begin; see below   |
 | repin       |           | set   | set      | set        | the pin has to move, or be confirmed  |
 | stand-in    | set       | any   | any      |            | a temporary backend; no pin changes   |
 | no backend  |           | any   | any      |            | none is left, or `refusal` says why   |
+
+A fetch proposes `FETCH_BACKEND`, and so only asks whether the session has just begun elsewhere.
 
 Once the pin of a minted key is stored, only the flag `minted` distinguishes its decision from a
 pinned one. If a stand-in decision has a pin, that pin normally names another backend. There is also

@@ -195,6 +195,15 @@ class Intents:
             if method.way is Way.PLACE and (own is None or method != own.method)
         ]
 
+    def makers(self, pool: PoolName) -> set[NodeName]:
+        """Return the peers that may have pinned a key of `pool` without a claim."""
+        return {
+            peer
+            for source in KeySource
+            for peer, method in self.of_peers.get((pool, source), {}).items()
+            if method != CLAIMING
+        }
+
     def issuers(self, group: KeyGroup) -> list[NodeName]:
         """Return the peers that may have pinned a key of the group because a backend issued it."""
         pool, by = group

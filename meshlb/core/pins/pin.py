@@ -49,6 +49,11 @@ INQUIRY_BACKEND = BackendName("@inquired")
 counts of pins leave such a pin out.
 """
 
+FETCH_BACKEND = BackendName("@fetched")
+"""The dummy backend of a fetch: a proposal that makes no pin, and only asks for one that a peer has
+just made without a claim. If there is none, it ends in `NoQuorumError`.
+"""
+
 MS_PER_S = 1000
 
 NEVER = math.inf

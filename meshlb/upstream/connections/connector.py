@@ -51,7 +51,7 @@ from meshlb.core.affinity.cookies.cookie import CookieClock
 from meshlb.core.affinity.decision import Decision
 from meshlb.core.affinity.dispatch import ATTEMPTS_MAX, CLAIM, Dispatch
 from meshlb.core.affinity.pins.table import StickTable
-from meshlb.core.pins.pin import Pin, Proposal
+from meshlb.core.pins.pin import FETCH_BACKEND, Pin, Proposal
 from meshlb.core.protocols.http.response import ResponseParser
 from meshlb.core.protocols.proxy_protocol import (
     AddressPair,
@@ -342,6 +342,9 @@ class Connector:
         failed: Collection[BackendName],
     ) -> None:
         """Update `decision` with the result of its claim; see `claim_soon`."""
+        if decision.proposal is not None and decision.proposal.backend == FETCH_BACKEND:
+            self._end_fetch(decision, outcome)
+            return
         if isinstance(outcome, NoQuorumError):
             decision.proposal = None
             decision.refusal = str(outcome)
@@ -351,6 +354,16 @@ class Connector:
         self._chooser.apply_pin(decision, outcome, table_now)
         if decision.backend is None:  # This node cannot use the agreed backend.
             self._chooser.redispatch(decision, failed)
+
+    def _end_fetch(self, decision: Decision[Backend], outcome: Pin | NoQuorumError) -> None:
+        """Update and count `decision`, now that it is known whether its session exists."""
+        if isinstance(outcome, NoQuorumError):
+            self._chooser.go_on_without_pin(decision)
+        else:
+            self._chooser.apply_pin(decision, outcome, self._table_now())
+            if decision.backend is None:
+                self._chooser.redispatch(decision, ())
+        self.meter.count(decision)
 
     def join_queue(
         self,

@@ -5,6 +5,8 @@ import itertools
 import json
 import signal
 from collections.abc import Callable, Iterator, Sequence
+from dataclasses import replace
+from ipaddress import IPv4Address
 from pathlib import Path
 
 import pytest
@@ -16,7 +18,7 @@ from tests.peers.harness.backends import Backend
 from tests.peers.harness.background import IsOver, in_background
 from tests.peers.harness.child import wait_until
 from tests.peers.harness.history import RELEASES, compiled
-from tests.peers.harness.http import Connection, fetch
+from tests.peers.harness.http import Connection, Response, fetch
 from tests.peers.harness.mesh import HEADER, Mesh, Node, Plan, new_secret
 from tests.peers.harness.network import Network
 from tests.peers.harness.place import LOOPBACK, Place
@@ -39,6 +41,11 @@ SERVER = """
             add_header X-Backend {name};
             add_header Set-Cookie "JSESSIONID=$request_id; Path=/";
             return 200;
+        }}
+        location /draining {{ return 404; }}
+        location /socket.io/ {{
+            add_header X-Backend {name};
+            return 200 '0{{"sid":"$request_id","upgrades":[],"pingInterval":25000}}';
         }}
         location /hub/negotiate {{ return 200 '{{"connectionToken":"$request_id"}}'; }}
     }}
@@ -262,6 +269,76 @@ def test_the_last_logins_outlast_a_drain_of_all_backends(start_app: StartApp) ->
                 path = f"/v1/pools/app/backends/{name}/state"
                 assert maker.ask(path, method="PUT", body={"state": state})[0] == 200
             assert asyncio.run(backends_at(other, sessions)) == sessions
+
+
+def start_with_drained_node(root: Path, plan: Plan, *, has_sorry_page: bool = False) -> list[Node]:
+    """Start nodes of which only the second has heard that all backends drain themselves."""
+    servers = start_servers(root)
+    if has_sorry_page:
+        port = free_port()
+        page = f"server {{ listen 127.0.0.1:{port}; add_header X-Backend sorry; return 200; }}"
+        servers.append(backends.nginx_with(page, "sorry", root, port, LOOPBACK))
+        backends.start(servers[-1:])
+    own = {"sorry": "backup = true\nsticky = false"}
+    mesh = Mesh(root, replace(plan, backends=servers, own=own, balance="", secret=new_secret()))
+    drained = mesh.nodes[1]
+    health = 'path = "/draining"\ndrain_status = "404"'
+    drained.write_config(replace(mesh.plan, health=health), mesh.nodes)
+    mesh.start()
+    wait_until(lambda: [*drained.backend_states().values()].count("draining") == 3, "all drain")
+    return mesh.nodes
+
+
+@pytest.mark.parametrize("has_sorry_page", [False, True], ids=["refusal", "sorry"])
+@pytest.mark.parametrize("workers", [0, 2])
+def test_a_node_whose_backends_all_drain_serves_the_latest_sessions(
+    tmp_path: Path, workers: int, has_sorry_page: bool
+) -> None:
+    plan = Plan(sticky=(*RULES, '{ by = "cookie" }'), workers=workers)
+    maker, drained, _ = start_with_drained_node(tmp_path, plan, has_sorry_page=has_sorry_page)
+
+    async def assert_same(first: Response, target: str, fields: dict[str, str]) -> None:
+        assert (await fetch(drained.door, target, fields=fields)).backend == first.backend
+
+    async def visit(number: int) -> None:
+        for form in ("JSESSIONID={}", STALE_FIRST):
+            login = await fetch(maker.door, "/login")
+            await assert_same(login, "/", {"Cookie": form.format(login.cookie.partition("=")[2])})
+        header = {"X-Session": f"key-{number}"}
+        await assert_same(await fetch(maker.door, fields=header), "/", header)
+        target = "/socket.io/?EIO=4&transport=polling"
+        opened = await fetch(maker.door, target)
+        await assert_same(opened, f"{target}&sid={json.loads(opened.body[1:])['sid']}", {})
+
+    wait_direct([maker])
+    for number in range(20):
+        asyncio.run(visit(number))
+
+    known = len(drained.pins())
+    expected = (200, "sorry", None) if has_sorry_page else (503, None, None)
+    for fields in ({"Cookie": "JSESSIONID=unknown"}, {"X-Session": "unknown"}):
+        response = asyncio.run(fetch(drained.door, fields=fields))
+        assert (response.status, response.field("x-backend"), response.cookie) == expected
+    assert len(drained.pins()) == known
+
+
+def test_a_node_whose_backends_all_drain_serves_the_latest_tcp_clients(tmp_path: Path) -> None:
+    plan = Plan(sticky=('{ by = "source-ip" }',), protocol="tcp", timeouts="{}")
+    maker, drained, _ = start_with_drained_node(tmp_path, plan)
+    numbers = itertools.count(1)
+
+    async def backend_at(node: Node, source: str) -> str:
+        async with await Connection.open(node.door, source=source) as connection:
+            return (await connection.request()).backend
+
+    def begin_session() -> tuple[str, str]:
+        source = str(IPv4Address("127.1.0.0") + next(numbers))
+        return source, asyncio.run(backend_at(maker, source))
+
+    wait_until(lambda: begin_session() and direct_pins(maker), "keys need no claims")
+    for _ in range(20):
+        source, backend = begin_session()
+        assert asyncio.run(backend_at(drained, source)) == backend
 
 
 def test_a_limit_by_session_knows_a_login_at_the_other_nodes(start_app: StartApp) -> None:

@@ -16,7 +16,7 @@ import trio
 
 from meshlb.config.loader import load
 from meshlb.config.schema import Settings
-from meshlb.core.pins.pin import Pin, Proposal
+from meshlb.core.pins.pin import FETCH_BACKEND, Pin, Proposal
 from meshlb.errors import NoQuorumError
 from meshlb.model import Address, BackendName, NodeName, PoolName, SessionKey
 from meshlb.net.stream import ReactorStream
@@ -106,6 +106,8 @@ class DictTable:
         trio.lowlevel.spawn_system_task(claim)
 
     async def claim(self, proposal: Proposal) -> Pin:
+        if proposal.backend == FETCH_BACKEND:
+            raise NoQuorumError("a single node has no pins to fetch")
         self.claims.append(proposal)
         await self.answers.wait()
         if self.refuses:

@@ -16,7 +16,7 @@ from meshlb.core.affinity.cookies.cookie import CookieSealer
 from meshlb.core.affinity.decision import Decision, propose_pin
 from meshlb.core.affinity.keys.session_key import KeyRule
 from meshlb.core.pins.intents import CLAIMING
-from meshlb.core.pins.pin import Choice, Pin, Proposal
+from meshlb.core.pins.pin import FETCH_BACKEND, Choice, Pin, Proposal
 from meshlb.core.protocols.http.request import RequestParser
 from meshlb.model import (
     BackendName,
@@ -288,6 +288,8 @@ class Clients:
         responded: Callable[[], None],
     ) -> None:
         """As `upstream.connections.connector`: claim, connect, and try elsewhere on failure."""
+        if decision.proposal is not None and decision.proposal.backend == FETCH_BACKEND:
+            return  # A fetch makes no pin, and refusals are not judged.
         if decision.proposal is not None:
             self._claim(
                 proxy, chooser, decision, failed,

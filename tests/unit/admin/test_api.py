@@ -7,7 +7,6 @@ from unittest.mock import AsyncMock, Mock
 
 import httpx
 import pytest
-import trio
 
 from meshlb.admin.api import build_app
 from meshlb.admin.call import LIMIT_MAX
@@ -464,7 +463,6 @@ async def test_a_member_that_misses_the_override_of_one_partner_is_waited_for(
         set_pool_state=override,
         override_setting=override,
     )
-    parts.mesh.table.catch_up = trio.lowlevel.checkpoint
     async with httpx.AsyncClient(transport=httpx.ASGITransport(build_app(parts))) as client:
         answer = (await client.put(f"http://127.0.0.1/v1/pools/app/{path}", json=body)).json()
     assert (answer["acknowledged"], answer["waiting_for"]) == ([], ["lb-2"])

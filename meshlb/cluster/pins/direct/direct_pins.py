@@ -260,6 +260,26 @@ class DirectPins:
         pins = map(self._store.get, keys)
         return next((pin for pin in pins if pin is not None and pin.is_live(now)), None)
 
+    def fetch(self, proposal: Proposal, on_done: Callable[[Pin | None], None]) -> None:
+        """Pass `on_done` the pin that any member has made for the proposal's session, or None.
+
+        This makes no pin, and any number of fetches share one ask.
+        """
+
+        def on_asked() -> None:
+            pin = self._find_elsewhere(proposal, self._pins.now())
+            try:
+                on_done(pin)
+            except Exception:
+                abort_callback_owner(on_done)
+
+        pin = self._find_elsewhere(proposal, self._pins.now())
+        makers = self.intents.makers(proposal.pool) if pin is None else ()
+        if makers and self._quick_asks.wait(makers, on_asked):
+            self._pins.wake_at(self._quick_asks.due_at)
+        else:
+            on_done(pin)
+
     def before_deciding(self, claim: Claim, now: float) -> None:
         """Look among the copies for the key of a peer's claim; it may not reach their makers."""
         if (claim.pool, claim.by) in self.intents.of_peers and self._store.get(claim.key) is None:

@@ -70,7 +70,7 @@ class StickTable(Protocol):
 
         Args:
             on_done: called once, perhaps before this method returns; must not raise. It gets an
-                error only in strict mode, see above.
+                error only in strict mode, see above, or for a fetch (`FETCH_BACKEND`).
         """
 
     async def claim(self, proposal: Proposal) -> Pin:

@@ -10,7 +10,7 @@ from meshlb.core.affinity.cookies.cookie import CookieSealer
 from meshlb.core.affinity.decision import Decision
 from meshlb.core.affinity.keys.session_key import KeyRule
 from meshlb.core.affinity.migration.old_proxy import OldHash
-from meshlb.core.pins.pin import Pin, Proposal
+from meshlb.core.pins.pin import FETCH_BACKEND, Pin, Proposal
 from meshlb.core.protocols.http.request import RequestHead, RequestParser
 from meshlb.core.upstream.balancing import policy_named
 from meshlb.errors import NoQuorumError
@@ -119,7 +119,13 @@ class FakePool:
     ) -> Decision[Backend]:
         line = b"GET %b HTTP/1.1" % target
         head = b"\r\n".join((line, b"Host: shop", *fields)) + b"\r\n\r\n"
-        return self.chooser.route(self.parser.parse(head), client, now)
+        return self.route(self.parser.parse(head), client, now)
+
+    def route(self, request: RequestHead, client: bytes, now: float) -> Decision[Backend]:
+        decision = self.chooser.route(request, client, now)
+        if decision.proposal is not None and decision.proposal.backend == FETCH_BACKEND:
+            self.chooser.go_on_without_pin(decision)  # There is no peer that could have a pin.
+        return decision
 
     def keys_of(self, text: bytes) -> list[SessionKey]:
         return [each.key for each in self.chooser.sessions.find_by_text(text, NOW)]

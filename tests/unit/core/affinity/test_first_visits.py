@@ -8,7 +8,7 @@ import pytest
 from meshlb.core.affinity.decision import pinned_at
 from meshlb.core.affinity.keys.session_key import CookieOptions, KeyRule
 from meshlb.core.affinity.pins.pin_keeper import WITHOUT_PIN_S_MAX
-from meshlb.core.pins.pin import INQUIRY_BACKEND
+from meshlb.core.pins.pin import FETCH_BACKEND, INQUIRY_BACKEND
 from meshlb.core.protocols.http.request import RequestParser
 from meshlb.model import StickyBy
 from tests.unit.core.affinity.chooser import (
@@ -178,8 +178,9 @@ def _ask_with_inquiry(pool, *fields, target):
     if pool.chooser.inquiry(request, NOW) is not None:
         while (inquiry := pool.chooser.inquiry(request, NOW, asked)) is not None:
             asked.append(inquiry.key)
-            pool.table.pins[inquiry.key] = pin_of(inquiry.backend)
-    return pool.chooser.route(request, b"192.0.2.1", NOW)
+            if inquiry.backend != FETCH_BACKEND:
+                pool.table.pins[inquiry.key] = pin_of(inquiry.backend)
+    return pool.route(request, b"192.0.2.1", NOW)
 
 
 ID_RULES = [
