@@ -7,6 +7,7 @@ never cut in two.
 
 import re
 from collections.abc import Iterable, Iterator, Sequence
+from typing import NamedTuple
 from urllib.parse import quote, unquote
 
 from meshlb.core.affinity.keys.key_kinds import KeyCarrier
@@ -19,11 +20,26 @@ _PADDING = re.compile(r"\A[\s\u200b\ufeff]+|(?<![\s\u200b\ufeff])[\s\u200b\ufeff
 """Matches the white space at both ends, with the invisible characters that web pages add."""
 
 
-def possible_keys(text: str, rules: Sequence[KeyRule]) -> Iterator[str]:
+class PastedKey(NamedTuple):
+    """One reading of a text: a key, and the rule whose name or place it had there, if any."""
+
+    text: str
+    rule: KeyRule | None = None
+
+    def is_key_of(self, rule: KeyRule) -> bool:
+        """Return whether `rule` may have pinned this key; `?room=42` is not the user `42`."""
+        if self.rule is None:
+            return True
+        if self.rule.names_rooms and rule.names_rooms:
+            return True  # A room has one key under all rules.
+        return (self.rule.by, self.rule.token) == (rule.by, rule.token)
+
+
+def possible_keys(text: str, rules: Sequence[KeyRule]) -> Iterator[PastedKey]:
     """Yield the keys that `text` may stand for, beginning with the most literal reading."""
-    yield text
+    yield PastedKey(text)
     text = _PADDING.sub("", text)
-    yield from filter(None, (text, text.strip("\"'")))
+    yield from map(PastedKey, filter(None, (text, text.strip("\"'"))))
     yield from cookie_values(text, rules)
 
     url = _URL.match(text)
@@ -34,20 +50,29 @@ def possible_keys(text: str, rules: Sequence[KeyRule]) -> Iterator[str]:
             target = "/" + url["target"].removeprefix("/") if url else f"/?{text}"
             if url or rule.name:
                 key = key_in_target(rule, target.encode(errors="surrogateescape"))
-                yield from filter(None, [key.decode(errors="surrogateescape")])
+                yield from _as_typed(key, rule)
         elif rule.kind.carrier is KeyCarrier.FIELD and name.lower() == rule.name.lower():
             key = rule.form.key_in(value.strip().encode(errors="surrogateescape"))
-            yield from filter(None, [key.decode(errors="surrogateescape")])
+            yield from _as_typed(key, rule)
 
 
-def cookie_values(text: str, rules: Iterable[KeyRule]) -> Iterator[str]:
+def _as_typed(key: bytes, rule: KeyRule) -> Iterator[PastedKey]:
+    """Yield the `key` that `rule` has found, unless it is empty, as an operator would type it."""
+    if rule.form.normalize(key) != key:
+        key = key.replace(b"%", b"%25")  # The lookup would decode it a second time.
+    if key:
+        yield PastedKey(key.decode(errors="surrogateescape"), rule)
+
+
+def cookie_values(text: str, rules: Iterable[KeyRule]) -> Iterator[PastedKey]:
     """Yield what the client may have sent as a sticky cookie, in the order of the `rules`."""
     pairs = [pair.partition("=") for pair in _FIELD_NAME.sub("", text).split(";")]
     for rule in rules:
         if rule.kind.carrier in (KeyCarrier.COOKIE, KeyCarrier.LB_COOKIE):
             for name, _, value in pairs:
                 if _is_name_of(rule, name.strip()):
-                    yield from filter(None, _spellings(value.strip()))
+                    for spelling in filter(None, _spellings(value.strip())):
+                        yield PastedKey(spelling, rule)
 
 
 def _is_name_of(rule: KeyRule, name: str) -> bool:

@@ -18,13 +18,14 @@ from typing import Any
 import trio
 
 from meshlb.admin.commands.forward_lookup import forward_keys
-from meshlb.admin.commands.pasted_keys import possible_keys
+from meshlb.admin.commands.pasted_keys import PastedKey, possible_keys
 from meshlb.admin.refusals import pool_named
 from meshlb.cluster.mesh import Mesh
 from meshlb.core.affinity.cookies.cookie import LbCookie
 from meshlb.core.affinity.keys.session_key import KeyRule
 from meshlb.core.affinity.pins.address_pins import FORWARD_POOL, code_of, pinned_address
 from meshlb.core.affinity.pins.lockout import pin_until_grace_ends
+from meshlb.core.affinity.sessions import FoundSession
 from meshlb.core.pins.pin import Pin, Proposal, endpoint_key, new_lifetime
 from meshlb.errors import AdminError, StoreError
 from meshlb.model import SESSION_KEY_BYTES, BackendName, PoolName, SessionKey
@@ -100,8 +101,9 @@ class PinCommands:
             return None
 
         session_pool = pool_named(self._serving, pool)
-        key = self._key_in(session_pool, key)
-        if (key_and_pin := self._find(session_pool, key)) is not None:
+        pasted = self._key_in(session_pool, key)
+        key = pasted.text
+        if (key_and_pin := self._find(session_pool, pasted)) is not None:
             session_key, pin = key_and_pin
             backend_name = pin.backend
             fields = _pin_fields(session_key, pin, now)
@@ -180,7 +182,8 @@ class PinCommands:
             return key_and_pin is not None and self._mesh.table.unpin(key_and_pin[0])
 
         session_pool = pool_named(self._serving, pool)
-        key = self._key_in(session_pool, key)
+        pasted = self._key_in(session_pool, key)
+        key = pasted.text
         if (unrecorded := self._find_cookie_without_pin(session_pool, key)) is not None:
             # Only a tombstone keeps the cookie from being followed. So create the cookie's pin,
             # which the loop below removes.
@@ -191,7 +194,8 @@ class PinCommands:
         # from before that option was set.
         was_pinned = False
         for sharing_pool in (session_pool, *session_pool.partners):
-            key_and_pin = self._find(sharing_pool, key) or self._find_lockout(sharing_pool, key)
+            key_and_pin = self._find(sharing_pool, pasted)
+            key_and_pin = key_and_pin or self._find_lockout(sharing_pool, pasted)
             if key_and_pin is None:
                 continue
             found_key = key_and_pin[0]
@@ -220,33 +224,37 @@ class PinCommands:
         found_name = names.pop(found_key, None)
         return [other_key for other_key, name in names.items() if name == found_name]
 
-    def _key_in(self, pool: Pool, text: str) -> str:
+    def _key_in(self, pool: Pool, text: str) -> PastedKey:
         """Return `text` if it is the key of a session, or else a part of it that is."""
         keys_of_sessions = (
             key
             for key in possible_keys(text, pool.rules)
-            if self._find(pool, key) or self._find_cookie_without_pin(pool, key)
+            if self._find(pool, key) or self._find_cookie_without_pin(pool, key.text)
         )
-        return next(keys_of_sessions, text)
+        return next(keys_of_sessions, PastedKey(text))
 
-    def _find(self, pool: Pool, key: str) -> tuple[SessionKey, Pin] | None:
+    def _sessions_of(self, pool: Pool, key: PastedKey, now: float) -> list[FoundSession]:
+        """Return the sessions that `key` has under the rules to which it may belong."""
+        text = key.text.encode(errors="surrogateescape")
+        sessions = pool.chooser.sessions.find_by_text(text, now)
+        return [session for session in sessions if key.is_key_of(session.rule)]
+
+    def _find(self, pool: Pool, key: PastedKey) -> tuple[SessionKey, Pin] | None:
         """Return the session key and the pin of `key`, by the first rule that leads to a pin.
 
         `key` may also be the hash that `search` lists, or the half of it that the dashboard shows.
         """
         now = self._mesh.clock.now()
-        sessions = pool.chooser.sessions.find_by_text(key.encode(errors="surrogateescape"), now)
-        for candidate in (*(session.key for session in sessions), *self._keys_beginning_with(key)):
+        keys = [session.key for session in self._sessions_of(pool, key, now)]
+        for candidate in (*keys, *self._keys_beginning_with(key.text)):
             if (pin := self._mesh.table.look_up(candidate, now)) is not None:
                 return candidate, pin
         return None
 
-    def _find_lockout(self, pool: Pool, key: str) -> tuple[SessionKey, Pin] | None:
+    def _find_lockout(self, pool: Pool, key: PastedKey) -> tuple[SessionKey, Pin] | None:
         """Like `_find`, for a pin without failover that has expired, but still holds its client."""
         now = self._mesh.clock.now()
-        for session in pool.chooser.sessions.find_by_text(
-            key.encode(errors="surrogateescape"), now
-        ):
+        for session in self._sessions_of(pool, key, now):
             pin = pin_until_grace_ends(self._mesh.table, session.rule, session.key, now)
             if pin is not None and not session.rule.fails_over:
                 return session.key, pin

@@ -30,7 +30,7 @@ PATH = KeyRule(StickyBy.URL_PATH, "", 60, is_shared=True, regex="^/rooms/([^/]+)
     ids=lambda value: ascii(getattr(value, "name", value)),
 )
 def test_a_key_is_found_in_what_surrounds_it_but_the_text_itself_comes_first(rule, text) -> None:
-    keys = list(possible_keys(text, [rule]))
+    keys = [key.text for key in possible_keys(text, [rule])]
     assert keys[0] == text
     assert "abc" in keys
 
@@ -39,4 +39,5 @@ def test_a_key_is_found_in_what_surrounds_it_but_the_text_itself_comes_first(rul
     "text", ["other=abc", "X-Other: abc", "/abc?SID=abc", "https://abc/x#?room=abc", "\udcff:abc"]
 )
 def test_only_the_parts_that_a_rule_names_are_keys(text: str) -> None:
-    assert {*possible_keys(text, [COOKIE, HEADER, QUERY, PARAMETER, PATH])} == {text}
+    keys = possible_keys(text, [COOKIE, HEADER, QUERY, PARAMETER, PATH])
+    assert {key.text for key in keys} == {text}
