@@ -76,12 +76,14 @@ def with_mutes(findings: Sequence[Finding], mutes: Iterable[Mute]) -> list[Findi
 
 
 def idle_mutes(findings: Sequence[Finding], mutes: Iterable[Mute]) -> list[Mute]:
-    """Return the mutes that hide none of `findings`, which are the result of `with_mutes`."""
-    muted = [finding for finding in findings if finding.is_muted]
+    """Return the mutes that name none of `findings`, muted or not.
+
+    A finding that has got worse is reported in spite of its mute, so that mute is not idle.
+    """
     in_use = {
-        *(name for finding in muted for name in (finding.kind, finding.id)),
-        *legacy_ids(muted).values(),
-        *(summary.id for summary, _ in pool_summaries(muted)),
+        *(name for finding in findings for name in (finding.kind, finding.id)),
+        *legacy_ids(findings).values(),
+        *(summary.id for summary, _ in pool_summaries(findings)),
     }
     # If two nodes have muted one target at once, it has two slots; the later mute applies.
     by_target = {mute.target: mute for mute in sorted(mutes)}

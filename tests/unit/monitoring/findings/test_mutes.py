@@ -40,13 +40,14 @@ def test_a_muted_outage_returns_if_more_backends_fail() -> None:
     assert [each.is_muted for each in marked] == [True, False]
 
 
-def test_a_mute_is_idle_unless_it_hides_a_finding() -> None:
+def test_a_mute_is_idle_only_while_its_finding_is_absent() -> None:
     hidden = Finding(WARNING, "disk", Wording("The disk fills up"))
     worse = Finding(ERROR, "sick", Wording("A node is sick"))
     targets = (hidden.id, "disk", worse.id, "clocks", "clocks")
     mutes = [Mute(target, 0, 9, covers_errors=False) for target in targets]
     idle = idle_mutes(with_mutes([hidden, worse], mutes), mutes)
-    assert [mute.target for mute in idle] == ["clocks", worse.id]
+    assert [mute.target for mute in idle] == ["clocks"]
+    assert worse.id in [mute.target for mute in idle_mutes([hidden], mutes)]
 
 
 def test_mutes_share_a_fixed_number_of_slots() -> None:
