@@ -82,12 +82,19 @@ def warn_before_taking_out(
             for split in plane.route_splits.values()
         )
         if serving and lacks_fallback:
-            protocols = protocols_by_pool(plane.settings.listeners).get(candidate.name, ())
             clients = "new clients" if is_drain else "clients"
             yield (
                 f"pool {candidate.name} has no other backend that takes sessions; without"
-                f" {', '.join(serving)}, its {clients} {effect_on_clients(protocols)}"
+                f" {', '.join(serving)}, its {clients} {_effect_without(plane, candidate, names)}"
             )
+
+
+def _effect_without(plane: DataPlane, pool: Pool, names: Collection[str]) -> str:
+    """Return words such as "get 503", for a pool in which only `names` take sessions."""
+    for name, backend in pool.backends.items():
+        if backend.accepts_new and name not in names:
+            return f"get only the page of {name}"
+    return effect_on_clients(protocols_by_pool(plane.settings.listeners).get(pool.name, ()))
 
 
 def _warn_of_split(split: Split[Pool], *, is_changed: bool) -> Iterator[str]:

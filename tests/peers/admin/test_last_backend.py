@@ -8,6 +8,7 @@ POOLS = {
     "pair": ("", ""),
     "backed": ("", ", backup = true"),
     "unweighted": ("", ""),
+    "sorry": ("", ", backup = true, sticky = false"),
     "blue": ("",),
     "green": ("",),
     "unused": ("",),
@@ -16,7 +17,7 @@ POOLS = {
 
 def tables(node: Node) -> str:
     lines = ["[[listener]]", 'name = "web"', f'bind = "127.0.0.1:{node.port}"']
-    for pool in ("pair", "backed", "unweighted"):
+    for pool in ("pair", "backed", "unweighted", "sorry"):
         lines += ["[[listener.routes]]", f'path = "/{pool}"', f'pool = "{pool}"']
     lines += ["[[listener.routes]]", "split = { blue = 1, green = 1 }"]
     for pool, options in POOLS.items():
@@ -38,7 +39,9 @@ def test_only_the_last_backend_that_takes_clients_has_a_warning(start_node: Star
         return " ".join(answer["warnings"])
 
     assert meshlb(node, "weight", "unweighted/s2", "0").returncode == 0
-    assert [pool for pool in POOLS if warnings(pool)] == ["unweighted"]
+    assert [pool for pool in POOLS if warnings(pool)] == ["unweighted", "sorry"]
+    assert warnings("sorry").endswith("without s1, its clients get only the page of s2")
+    assert warnings("sorry", "s1,s2").endswith("its clients get 503")
     assert "without s1, s2, its new clients get 503" in warnings("pair", "s1,s2", "draining")
 
     assert meshlb(node, "split", "blue=1", "green=0").returncode == 0
