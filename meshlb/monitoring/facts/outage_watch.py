@@ -21,9 +21,9 @@ from meshlb.core.monitoring.outages import Outage, OutageDetector, TrafficScope
 from meshlb.core.monitoring.served_before import RowKey, ServedBefore
 from meshlb.counters import ProxyCounters
 from meshlb.files.disk_threads import in_own_thread
-from meshlb.logs.recent_events import recent
+from meshlb.logs.recent_events import ITEMS_MAX, RecentEvents, recent
 from meshlb.model import PoolName
-from meshlb.monitoring.events import EventFilter, WordedEvent, worded_events
+from meshlb.monitoring.events import EventFilter, worded_events
 from meshlb.monitoring.facts.client_outcomes import BuiltinServices, client_outcomes
 from meshlb.monitoring.facts.recent_clients import RecentClients
 from meshlb.monitoring.history_files import HistoryFile
@@ -34,6 +34,7 @@ from meshlb.net.containment import Contained, keep_running
 from meshlb.node.config.reloading import Reloader
 from meshlb.node.serving import Serving
 from meshlb.outcomes import NAME_SERVER, REDIS_PORT, ClientSample, Reason, Remark
+from meshlb.views import EventView
 
 STEP_S: Final = 2.0
 """How often the counters are read and fed to the detector."""
@@ -280,11 +281,29 @@ def _files_in(value: object) -> Iterator[Path]:
             yield from _files_in(child)
 
 
-def recent_changes() -> list[RecentChange]:
+def recent_changes(events: RecentEvents = recent) -> list[RecentChange]:
     """Return the recent reloads, upgrades and overrides, oldest first."""
-    changes = (event for event in recent.all() if event.event.startswith(CHANGE_EVENT_PREFIXES))
-    fields = ("changes", "pool", "split", "backend", "files")
-    return [
-        RecentChange(event.at, event.text, *map(event.fields.get, fields))
-        for event in map(WordedEvent.view, worded_events(changes, EventFilter()))
-    ]
+    changes = (event for event in events.all() if event.event.startswith(CHANGE_EVENT_PREFIXES))
+    return [_change_of(event.view()) for event in worded_events(changes, EventFilter())]
+
+
+def _change_of(event: EventView) -> RecentChange:
+    fields = event.fields
+    if "backend" in fields:
+        backends = [fields["backend"]]
+    else:
+        backends = _if_complete([*fields.get("new", ()), *fields.get("leaving", ())])
+    return RecentChange(
+        event.at,
+        event.text,
+        differences=fields.get("changes"),
+        pool=fields.get("pool"),
+        split=fields.get("split"),
+        backends=backends,
+        certificates=_if_complete(fields["files"]) if "files" in fields else None,
+    )
+
+
+def _if_complete(items: list[str]) -> list[str]:
+    """Return the `items` of an event, or none if the event may have cut them short."""
+    return items if len(items) < ITEMS_MAX else []

@@ -58,8 +58,8 @@ class RecentChange(NamedTuple):
         differences: for a reload, a line for each change of the configuration.
         pool: for an override, such as a drain or a new weight, the pool that it affects.
         split: for an override of a weighted split between pools, the name of that split.
-        backend: for an override of one backend, its name.
-        certificates: for a renewal, the files that were replaced.
+        backends: for an override or a discovery, the backends that it affects, if all are known.
+        certificates: for a renewal, the files that were replaced; empty unless all are known.
     """
 
     at: str
@@ -67,7 +67,7 @@ class RecentChange(NamedTuple):
     differences: Sequence[str] | None = None
     pool: str | None = None
     split: str | None = None
-    backend: str | None = None
+    backends: Sequence[str] = ()
     certificates: Sequence[str] | None = None
 
 

@@ -128,8 +128,14 @@ def _explains(finding: Finding, outage: Outage, evidence: Evidence) -> bool:
     if finding.severity != ERROR or EXPLAINED_REASONS.get(finding.kind, set()).isdisjoint(reasons):
         return False
     # A certificate also has to be one that the failing listener or pool uses.
-    files = (str(file) for label_set in outage.label_sets for file in evidence.tls_files(label_set))
-    return finding.kind != "certificates" or finding.about.get("file", "") in files
+    if finding.kind == "certificates":
+        return finding.about.get("file", "") in _tls_files(outage, evidence)
+    return True
+
+
+def _tls_files(outage: Outage, evidence: Evidence) -> set[str]:
+    """Return the certificates, CAs and revocation lists of the listeners or pools that fail."""
+    return {str(file) for label_set in outage.label_sets for file in evidence.tls_files(label_set)}
 
 
 def _only_failing_backends(outage: Outage) -> set[str]:
@@ -175,14 +181,16 @@ def _describe_preceding_change(evidence: Evidence, outage: Outage) -> Iterator[s
             is_related = bool(related_differences)
             text = f"A reload changed {', '.join(related_differences)}"
         elif change.pool is not None:
-            is_of_sound_backend = suspects and change.backend and change.backend not in suspects
-            is_related = change.pool in pools and not is_of_sound_backend
+            is_elsewhere = suspects and change.backends and suspects.isdisjoint(change.backends)
+            is_related = change.pool in pools and not is_elsewhere
         elif change.split is not None:
             splits = (split for split in evidence.status.splits if split.name == change.split)
             is_related = any(pool.name in pools for split in splits for pool in split.pools)
         elif change.certificates is not None:
             reasons = map(Reason.find, outage.reasons)
             is_related = not EXPLAINED_REASONS["certificates"].isdisjoint(reasons)
+            if change.certificates and _tls_files(outage, evidence).isdisjoint(change.certificates):
+                is_related = False
         else:  # An upgrade can affect any pool, but does not single out some of its backends.
             is_related = not suspects
         if is_related and earliest <= change.at <= latest:

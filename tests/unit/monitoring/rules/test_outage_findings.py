@@ -89,8 +89,8 @@ def test_only_related_findings_and_changes_are_causes() -> None:
 @pytest.mark.parametrize(
     ("fields", "is_blamed"),
     [
-        ({"pool": "app", "backend": "s1"}, True),
-        ({"pool": "app", "backend": "s2"}, False),
+        ({"pool": "app", "backends": ["s1"]}, True),
+        ({"pool": "app", "backends": ["s2"]}, False),
         ({"pool": "app"}, True),
         ({"differences": ["pool.app.backend.s1.address: a:1 → a:2"]}, True),
         ({"differences": ['pool.app.backend."s1.example": added']}, False),
@@ -106,6 +106,20 @@ def test_one_failing_backend_is_not_blamed_on_a_change_elsewhere(fields, is_blam
     change = RecentChange(iso_time(890), "a change", **fields)
     (found,) = outage_findings(evidence_from({}, (), outages=[outage], changes=[change]), ())
     assert bool(found.causes) == is_blamed
+
+
+def test_a_renewal_is_blamed_only_if_the_failing_service_uses_the_file() -> None:
+    def is_blamed(file: str) -> bool:
+        evidence = evidence_from(
+            {},
+            (),
+            outages=[OUTAGE._replace(reasons=("backend_cert",))],
+            changes=[RecentChange(iso_time(890), "a renewal", certificates=[file])],
+            tls_files=lambda _: [Path("/backend-ca.pem")],
+        )
+        return bool(next(outage_findings(evidence, ())).causes)
+
+    assert (is_blamed("/backend-ca.pem"), is_blamed("/site.pem")) == (True, False)
 
 
 def test_only_faults_of_the_service_are_failures() -> None:
