@@ -37,7 +37,7 @@ def why_too_quiet(
         measured_per_s: their traffic in the last seconds.
         wait_s: the longest time that a step waits for traffic.
         share: the part of the new clients that the step gets.
-        movable_share: the part of the existing sessions that may be moved to it.
+        movable_share: the part of the existing sessions that it keeps, or that may be moved to it.
     """
     backends = [backend for pool in pools for backend in pool.backends]
     # The nodes' own counts also cover a pause of the last seconds.
@@ -51,6 +51,8 @@ def why_too_quiet(
         return ""  # A pool without sticky rules spreads every request.
     new_clients = sum(count.new + count.keyless for count in counts)
     sessions = sum(backend.pins for backend in backends)
-    if new_clients * share + sessions * movable_share < USERS_MIN:
-        return f"the site has few sessions ({sessions:,}), and few new ones"
-    return ""
+    if new_clients * share + sessions * movable_share >= USERS_MIN:
+        return ""
+    if not movable_share:
+        return "the site has few new sessions, and the others stay at their backends"
+    return f"the site has few sessions ({sessions:,}), and few new ones"

@@ -119,6 +119,8 @@ class RollingDeployment:
             return  # The release has passed elsewhere, so this step may end unjudged.
         # Once the first backend is empty, the others share all sessions.
         movable_share = TEST_TRAFFIC_SHARE_MAX / max(1, serving_count - 1) if has_next else 0.0
+        if self._keeps_sessions:
+            movable_share = 1 / serving_count  # The backend's own users wait for it.
         self._watch.warn_if_quiet(
             pending[0], [self._pool], share=1 / serving_count, movable_share=movable_share
         )

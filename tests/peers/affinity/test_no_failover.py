@@ -7,7 +7,7 @@ from itertools import count
 
 import pytest
 
-from tests.peers.conftest import StartBackends, StartMesh
+from tests.peers.conftest import StartBackends, StartMesh, StartNode
 from tests.peers.harness.child import wait_until
 from tests.peers.harness.commands import meshlb
 from tests.peers.harness.http import fetch
@@ -194,6 +194,16 @@ def test_a_rollout_keeps_the_sessions_until_a_release_fails(site: Site) -> None:
 
     assert meshlb(site.nodes[0], *rollout, "false").returncode != 0
     assert [site.wait_until_served(session) for session in sessions["s1"]] == ["s2", "s2"]
+
+
+def test_a_rollout_counts_on_the_traffic_of_the_users_that_wait(start_node: StartNode) -> None:
+    node = start_node(nginx=3, sticky=['{ by = "header", name = "X-Key", failover = false }'])
+    # These users are just too few if they count only as new sessions.
+    for number in range(12):
+        asyncio.run(fetch(node.door, "/", {"X-Key": f"key-{number}"}))
+    rollout = ("rollout", "--deploy", "true", "--dry-run", "--min-requests", "1", "--observe", "1s")
+    done = meshlb(node, *rollout)
+    assert (done.returncode, "may not get" in done.stdout + done.stderr) == (0, False), done
 
 
 def test_unpin_frees_one_client_and_the_removal_of_its_backend_all_others(site: Site) -> None:

@@ -30,3 +30,13 @@ def test_a_site_is_quiet_if_it_lacks_requests_or_users(per_s, requests, pins, ne
     )
     assert expected in reason
     assert bool(reason) == bool(expected)
+
+
+def test_sessions_that_cannot_reach_the_step_are_not_called_few() -> None:
+    backend = replace(make_backend("s1"), requests=9_000, pins=900)
+    sessions = SessionsView(known=9_000, new=0, keyless=0, moved={})
+    pool = PoolView(name="app", balance="random", backends=(backend,), sessions=sessions)
+    reason = why_too_quiet(
+        [pool], measured_per_s=30, wait_s=330, requests_min=50, share=0.05, movable_share=0
+    )
+    assert reason == "the site has few new sessions, and the others stay at their backends"
