@@ -21,7 +21,7 @@ from meshlb.core.affinity.diagnosis.rule_check import NO_EVIDENCE_S, RuleCheck, 
 from meshlb.core.affinity.diagnosis.samples import RuleFlaw, SessionSample
 from meshlb.core.affinity.keys.rule_order import first_bytes_readers
 from meshlb.core.affinity.learning.json_ids import IdOutcome
-from meshlb.logs.recent_moves import SPLIT, RecentMoves, recent_moves
+from meshlb.logs.recent_moves import REBALANCED, SPLIT, RecentMoves, recent_moves
 from meshlb.model import BackendName, NodeName, PoolName
 from meshlb.monitoring.facts.response_statistics import WINDOW_S
 from meshlb.upstream.pool import Pool
@@ -44,7 +44,7 @@ protocol, and this many times as many as speak the rule's.
 """
 
 _COUNT_MAX: Final = 2**53
-_MOVE_REASONS: Final = (*(reason.value for reason in MoveReason), SPLIT)
+_MOVE_REASONS: Final = (*(reason.value for reason in MoveReason), SPLIT, REBALANCED)
 _KNOWN_COUNTERS: Final = frozenset((*SESSION_KINDS, *_MOVE_REASONS))
 """The counters that this release knows; others in a member's report are ignored."""
 

@@ -29,13 +29,14 @@ async def test_figures_are_the_recent_ones_of_all_nodes(autojump_clock) -> None:
     figures.step(0)
     totals.update({"app/known": 5, "app/down": 1})
     moves.add("app", "s1", "down", time.time())
+    moves.add("app", "s1", "rebalanced", time.time())
     figures.step(WINDOW_S)
     figures.step(WINDOW_S + 1)
     _, (_, payload, _) = mesh.told
     mesh.hear("there", SESSIONS, payload)
     mesh.hear("there", SESSIONS, msgpack.packb([False, [["app", "known", -1]]]))
     mesh.hear("there", SESSIONS, msgpack.packb([False, [["app", "later", 1], ["app", "new", 2]]]))
-    expected = SessionsView(known=10, new=2, keyless=0, moved={"down": 2})
+    expected = SessionsView(known=10, new=2, keyless=0, moved={"down": 2, "rebalanced": 2})
     assert figures.views([pool_by("a")]) == {"app": expected}
     mesh.lose("there")
     assert figures.views([pool_by("a")]) == {"app": expected}
