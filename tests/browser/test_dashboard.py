@@ -176,6 +176,25 @@ def test_without_its_token_the_dashboard_says_where_it_is_and_shows_nothing_else
         assert "Log out" not in page.evaluate(VISIBLE)
 
 
+def test_an_open_page_still_works_when_the_last_release_answers_it(
+    node: Child, port: int, tmp_path: Path
+) -> None:
+    with Browser(tmp_path) as browser, browser.open(f"http://127.0.0.1:{port}/") as page:
+        give_token(page, TOKEN)
+        page.wait_for(f"{VISIBLE}.includes('Members')")
+        # 0.10.0 has neither that path nor that field.
+        page.evaluate("""
+            window.realFetch = fetch;
+            fetch = async (url, options) => {
+              const response = await realFetch(url.replace("/impact", "/unknown"), options);
+              const { idle_mutes, ...body } = await response.json();
+              return Response.json(body, response);
+            };
+            refresh()""")
+        confirm(page, "document.getElementById('order/app/s1')")
+        page.wait_for(f"{shown('pools')}.includes('set by an operator at lb-1')")
+
+
 def test_the_dashboard_asks_again_for_a_token_that_a_browser_cannot_send(
     node: Child, port: int, tmp_path: Path
 ) -> None:

@@ -88,7 +88,8 @@ function idleMuteItem({ target, until, text }) {
 }
 
 // The node decides what is wrong in the cluster, and sends the most severe finding first.
-function showFindings({ node, cluster, findings, muted, idle_mutes, unreported }) {
+// A node of 0.10.0, which may answer a page that is already open, sends no `idle_mutes`.
+function showFindings({ node, cluster, findings, muted, idle_mutes = [], unreported }) {
   const countOf = (items) => sum(items.map((finding) => finding.stands_for));
   const count = countOf(findings);
   document.title = `${count ? `(${count}) ` : ""}${node} · meshlb`;

@@ -34,8 +34,13 @@ async function confirmBackendState(button) {
   }[state];
   const poolPath = `/v1/pools/${encodeURIComponent(pool)}`;
   const path = `${poolPath}/backends/${encodeURIComponent(backend)}/state`;
+  // A refused hint must not prevent the change; 0.10.0 lacks this path.
+  const askForWarnings = () => ask(`${poolPath}/impact`, { backends: backend, state }).catch((error) => {
+    if (error instanceof Refused) return {};
+    throw error;
+  });
   try {
-    const { warnings } = state === "up" ? {} : await ask(`${poolPath}/impact`, { backends: backend, state });
+    const { warnings } = state === "up" ? {} : await askForWarnings();
     confirmChange(button, question, () => sendChange(backend, "PUT", [path], { state }), warnings);
   } catch (error) {
     showFault(`${backend} was not changed: ${error.message || "the token is missing"}`);
