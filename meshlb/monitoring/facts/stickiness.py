@@ -48,6 +48,12 @@ _MOVE_REASONS: Final = (*(reason.value for reason in MoveReason), SPLIT, REBALAN
 _KNOWN_COUNTERS: Final = frozenset((*SESSION_KINDS, *_MOVE_REASONS))
 """The counters that this release knows; others in a member's report are ignored."""
 
+_ASK_ROW: Final = ("", "asks", 0)
+"""The row by which a node's first report asks the members to repeat theirs.
+
+The monitoring starts after the links have opened, so it may have missed the reports sent then.
+"""
+
 
 class SessionsReport(NamedTuple):
     """One page of a member's counts; the page with `is_first` replaces its earlier report."""
@@ -80,8 +86,9 @@ class SessionStatistics:
         self._totals = totals
         self._snapshots = deque([(-math.inf, Counter[str]())], maxlen=2)
         """The times and totals of the last two snapshots; "recent" means since the older one."""
-        self._last_sent: Counter[str] | None = Counter()
+        self._last_sent: Counter[str] | None = None
         """The counts that were last broadcast; None forces another broadcast."""
+        self._has_asked = False
         self._reports = BackendReports[int](
             mesh,
             SESSIONS,
@@ -99,7 +106,10 @@ class SessionStatistics:
         if self._mesh.live_peers() and (local_counts := self._local_counts()) != self._last_sent:
             self._last_sent = local_counts
             # `[::2]` drops the slash, which leaves the pool and the counter.
-            rows = ((*key.partition("/")[::2], count) for key, count in local_counts.items())
+            rows = [(*key.partition("/")[::2], count) for key, count in local_counts.items()]
+            if not self._has_asked:
+                self._has_asked = True
+                rows.append(_ASK_ROW)
             pages = (SessionsReport(index == 0, page) for index, page in enumerate(paginate(rows)))
             self._mesh.best_effort.post(SESSIONS, *pages)
 
@@ -168,6 +178,8 @@ class SessionStatistics:
             len(pool) <= NAME_BYTES_MAX and 0 <= count <= _COUNT_MAX for pool, _, count in page.rows
         ):
             raise ValueError("the report of sessions is malformed")
+        if _ASK_ROW in page.rows:
+            self._on_member_connected(sender)
         # `BackendReports` keys its rows by pool and backend. Here the counter stands in for the
         # backend.
         rows = {

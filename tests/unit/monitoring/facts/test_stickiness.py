@@ -44,6 +44,26 @@ async def test_figures_are_the_recent_ones_of_all_nodes(autojump_clock) -> None:
     assert figures.views([pool_by("a")])["app"].known == 5
 
 
+async def test_a_node_whose_monitoring_starts_after_its_links_gets_the_figures_of_an_idle_peer():
+    early, late = FakeMesh("early", "late"), FakeMesh("late", "early")
+    of_early = SessionStatistics(early, lambda: Counter({"app/known": 7}), RecentMoves())
+    of_early.step(0)
+    early.told.clear()
+    of_late = SessionStatistics(late, Counter, RecentMoves())
+
+    def exchange() -> int:
+        of_late.step(1)
+        of_early.step(1)
+        count = len(early.told) + len(late.told)
+        for name, sender, receiver in (("early", early, late), ("late", late, early)):
+            while sender.told:
+                receiver.hear(name, SESSIONS, sender.told.pop(0)[1])
+        return count
+
+    assert [exchange() for _ in range(3)] == [1, 1, 0]
+    assert of_late.views([pool_by("a")])["app"].known == 7
+
+
 @pytest.mark.parametrize("pools", [{}, {"app": pool_by("SESSION")}])
 def test_a_fault_outlasts_upgrades_and_reloads_but_not_its_rule(pools) -> None:
     packed = [("app", "wrong_name", "SESSION")]
