@@ -437,6 +437,15 @@ class ReplicatedValues:
         """Whether this member reaches no majority of voters, so its writes may be overridden."""
         return self.consensus.is_in_minority
 
+    def refuse_if_alone(self) -> None:
+        """Raise `NoMajorityError`, with the cause, if this member's writes may be overridden."""
+        if not self.is_alone:
+            return
+        # With `mode = "available"`, both nodes of a connected pair are alone if either abstains.
+        if sick := ", ".join(sorted(self.consensus.abstainers)):
+            raise NoMajorityError(f"too few members can vote without {sick}; see `meshlb status`")
+        raise NoMajorityError("this node is cut off from the majority")
+
     @property
     def is_final(self) -> bool:
         """Whether answers are final, so that no majority can override them later."""

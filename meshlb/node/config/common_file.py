@@ -42,7 +42,7 @@ from meshlb.config.named_files import NamedFiles, read_named_files
 from meshlb.core.configuration import common_file
 from meshlb.core.configuration.common_file import MAIN_FILE_LABEL, AgreedFile, PushedFile
 from meshlb.core.consensus.value import OWN_KEYS, Value
-from meshlb.errors import ConfigError, NoMajorityError, StoreError, ValuesError
+from meshlb.errors import ConfigError, StoreError, ValuesError
 from meshlb.hooks import LateBound, Notification
 from meshlb.model import NodeName
 from meshlb.net.containment import keep_running, run_once
@@ -412,8 +412,7 @@ class PushParticipant:
 
         def apply_step(stored: Value | None) -> tuple[Value | None, AgreedFile | None]:
             """Return (the value to store, the result for the caller)."""
-            if self._values.is_alone:
-                raise NoMajorityError("this node is cut off from the majority")
+            self._values.refuse_if_alone()
             before = AgreedFile() if stored is None else common_file.unpack(stored.data)
             trusted = before
             if keys is not None and self._record.is_unverified:

@@ -62,7 +62,7 @@ from meshlb.config.file import why_not_written
 from meshlb.config.kept_files import with_contents
 from meshlb.config.loader import read_content
 from meshlb.core.consensus.value import OWN_KEYS, Value
-from meshlb.errors import AdminError, ConfigError, NoMajorityError, StoreError, ValuesError
+from meshlb.errors import AdminError, ConfigError, StoreError, ValuesError
 from meshlb.files.disk_threads import in_own_thread
 from meshlb.model import NodeName
 from meshlb.node.config.common_file import APPLY_RETRY_S, PushParticipant, RotationFollower
@@ -419,8 +419,7 @@ class CredentialRotator(RotationFollower):
 
         def apply_step(stored: Value | None) -> tuple[Value | None, Rotations]:
             """Return (the value to store, the rotations in it)."""
-            if self._values.is_alone:
-                raise NoMajorityError("this node is cut off from the majority")
+            self._values.refuse_if_alone()
             try:
                 before = () if stored is None else _ROTATIONS_CODEC.unpack(stored.data)
             except ValueError:

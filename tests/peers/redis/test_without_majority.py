@@ -18,8 +18,8 @@ from tests.peers.harness.upgrades import upgrade
 from tests.peers.harness.writers import Writers
 
 
-def new_pair(folder: Path) -> Mesh:
-    plan = Plan(tables=lambda _: "", redis_port=free_port(), secret=new_secret())
+def new_pair(folder: Path, mode: str = "") -> Mesh:
+    plan = Plan(tables=lambda _: "", redis_port=free_port(), secret=new_secret(), mode=mode)
     return Mesh(folder, plan, size=2)
 
 
@@ -170,6 +170,31 @@ def test_a_pair_goes_on_while_either_disk_fails(tmp_path: Path, fault: str, sick
     wait_until(lambda: sick.status()["values"]["written"], "the disk works again")
     for node in mesh.nodes:
         assert writers.lost(mesh.redis(node)) == []
+
+
+@pytest.mark.parametrize("mode", ["safe", "available"])
+def test_a_pair_with_a_sick_node_reads_its_pushes_or_names_that_node(tmp_path: Path, mode: str):
+    mesh = new_pair(tmp_path, mode)
+    sick, healthy = mesh.nodes
+    disk = SmallDisk(sick.folder / "state", size="64m")
+    disk.use(sick)
+    mesh.start_voting()
+    disk.fill()
+
+    def has_failed() -> bool:
+        with suppress(RedisError):
+            mesh.redis(healthy).set(new_secret(), bytes(500_000), ex=5)
+        return not sick.status()["values"]["written"]
+
+    wait_until(has_failed, "the disk takes no more")
+    if mode == "safe":
+        wait_for_casting_vote(mesh, healthy)
+        wait_until(lambda: meshlb(healthy, "history").returncode == 0, "the history is read")
+        return
+    wait_until(lambda: meshlb(healthy, "history").returncode == 1, "the history is refused")
+    for node in mesh.nodes:
+        refusal = " ".join(meshlb(node, "history").stderr.split())
+        assert "too few members can vote without lb-1" in refusal
 
 
 @pytest.mark.parametrize("order", [(0, 1), (1, 0)])
