@@ -417,7 +417,7 @@ def _new_context(settings: PoolTlsSettings, *, is_http2: bool) -> _BackendContex
         context.set_alpn_protocols(["h2"])
     context.options |= ssl.OP_NO_RENEGOTIATION
     # `openssl.cnf` may set this option, with which a truncated response would pass as complete.
-    context.options &= ~ssl.OP_IGNORE_UNEXPECTED_EOF
+    context.options &= ~getattr(ssl, "OP_IGNORE_UNEXPECTED_EOF", 0)  # OpenSSL 1.1.1 lacks it.
     # With the option `alt_names`, the certificate needs one of those names instead of the server
     # name. `_check_alt_names` checks that.
     context.check_hostname = settings.verify and not settings.alt_names

@@ -817,7 +817,7 @@ def _empty_context() -> ListenerContext:
     context.options |= ssl.OP_NO_RENEGOTIATION
     # Many clients send a FIN without close_notify, and requests state their own length. Without
     # this option OpenSSL would write nothing more, though the client may wait for its response.
-    context.options |= ssl.OP_IGNORE_UNEXPECTED_EOF
+    context.options |= getattr(ssl, "OP_IGNORE_UNEXPECTED_EOF", 0)  # OpenSSL 1.1.1 needs none.
     return context
 
 

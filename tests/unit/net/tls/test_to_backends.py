@@ -14,7 +14,7 @@ from meshlb.config.schema import PoolTlsSettings
 from meshlb.errors import ConfigError, UpstreamError
 from meshlb.model import Address
 from meshlb.net.sockets import connecting
-from meshlb.net.tls import to_backends
+from meshlb.net.tls import to_backends, to_clients
 from meshlb.net.tls.client_chains import RESUMPTION_S_MAX
 from meshlb.net.tls.to_backends import UpstreamTls, connect
 from tests.fakes.certificates import DAY, Authority
@@ -161,3 +161,10 @@ def test_pools_share_a_context_only_while_their_files_have_the_same_content(tmp_
     assert context_with(own) is first
     assert context_with(authority.sign("other")) is not first
     assert context_with(authority.sign("own")) is not first  # It is renewed in place.
+
+
+def test_contexts_are_made_by_a_python_with_openssl_1_1_1(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delattr(ssl, "OP_IGNORE_UNEXPECTED_EOF")
+    for_backends = to_backends._new_context(PoolTlsSettings(), is_http2=False)
+    for context in (for_backends, to_clients._empty_context()):
+        assert context.options & ssl.OP_NO_RENEGOTIATION
