@@ -29,7 +29,7 @@ from trio.testing import MockClock
 
 from meshlb.config import Settings
 from meshlb.config.file import ConfigFile
-from meshlb.errors import AdminError, ConfigError
+from meshlb.errors import AdminError, ConfigError, NoMajorityError
 from meshlb.model import MemberState, NodeName
 from meshlb.node.addresses.new_addresses import NewAddressCheck
 from meshlb.node.config.applied_push import PushRecord
@@ -179,6 +179,10 @@ class Process:
     @property
     def is_alone(self) -> bool:
         return not self.live_peers()
+
+    def refuse_if_alone(self) -> None:
+        if self.is_alone:
+            raise NoMajorityError("this node is cut off from the majority")
 
     async def change(self, key: bytes, change: Any) -> Any:
         await trio.sleep(0.002)

@@ -17,7 +17,7 @@ from meshlb.config.named_files import read_named_files, replaced_files
 from meshlb.core.configuration.common_file import AgreedFile, digest_of, unpack
 from meshlb.core.consensus.value import Change, Value
 from meshlb.core.membership.members import Member as ClusterMember
-from meshlb.errors import ConfigError
+from meshlb.errors import ConfigError, NoMajorityError
 from meshlb.model import MemberState, NodeName
 from meshlb.node.addresses.new_addresses import NewAddressCheck
 from meshlb.node.config import common_file
@@ -92,9 +92,9 @@ class Member:
     def clock_ms(self) -> int:
         return round(trio.current_time() * 1_000)
 
-    @property
-    def is_alone(self) -> bool:
-        return self.is_cut_off
+    def refuse_if_alone(self) -> None:
+        if self.is_cut_off:
+            raise NoMajorityError("this node is cut off from the majority")
 
     async def change(self, key: bytes, change: Change[Any]) -> Any:
         await trio.lowlevel.checkpoint()

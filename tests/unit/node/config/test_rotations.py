@@ -223,7 +223,7 @@ def node_with_rotations(config: Path, *labels: str) -> Any:
         credentials=NodeSecrets.read(load(config)),
         loaded_at=0,
         change=change,
-        is_alone=False,
+        refuse_if_alone=lambda: None,
         rotator=LateBound(),
         clock_ms=lambda: OVERDUE_MS,
     )
