@@ -8,8 +8,12 @@ from tests.peers.sick.releases.site import Program, ReleaseSite
 from tests.peers.sick.releases.table import HARMLESS, EventRow
 from tests.peers.sick.releases.verdicts import Figures
 
-CALM_S = 10.0
-"""How long users run before the event, so that the nodes learn what is usual."""
+CALM_S = 10.1
+"""How long users run before the event, so that the nodes learn what is usual.
+
+It is not a multiple of their pauses. Otherwise chance decides whether a cut falls between a new
+client's connection and its greeting, for which that client then waits in vain at any version.
+"""
 AFTERMATH_S_MIN = 5.0
 LAG_S_MAX = 1.5
 """A run whose users had to wait longer for a CPU is void: its failures could hide a difference."""
