@@ -105,7 +105,7 @@ class AdminError(MeshlbError):
 class NoQuorumError(MeshlbError):
     """`mode = "strict"`: a new session was refused for lack of a majority; nothing was changed.
 
-    In any mode, this also ends a fetch that has found no pin; see `FETCH_BACKEND`.
+    In any mode, a fetch that has found no pin also ends with this error; see `FETCH_BACKEND`.
     """
 
 
