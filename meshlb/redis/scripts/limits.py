@@ -11,7 +11,7 @@ INSTRUCTIONS_MAX: Final = 5_000_000
 CALLS_MAX: Final = 50_000
 """The most Redis commands in one run of a script.
 
-Laravel calls one for each due job. This many stay within `INSTRUCTIONS_MAX` and `CPU_S_MAX`.
+Laravel calls one for each due job. This many stay within `INSTRUCTIONS_MAX`.
 """
 
 CALL_BYTES_MAX: Final = 8 * 1024 * 1024
@@ -38,6 +38,14 @@ CPU_S_MAX: Final = 2.0
 
 The limit on instructions is not enough: Lua counts none within a pattern search, which can take
 years.
+"""
+
+REPLIES_PER_GRANT: Final = 1_000
+CPU_S_PER_GRANT: Final = 0.2
+"""The CPU time that a script gains for each `REPLIES_PER_GRANT` replies that it has waited for.
+
+Each such reply takes two context switches, which cost some 50 µs on a slow virtual machine.
+Without the grant, a script would be ended there before it has called `CALLS_MAX` commands.
 """
 
 SCRIPT_S_MAX: Final = 300.0

@@ -35,7 +35,13 @@ import msgpack
 
 from meshlb.redis.scripts.errors import ScriptAbortedError, ScriptError
 from meshlb.redis.scripts.interpreter import Interpreter, PlainReply
-from meshlb.redis.scripts.limits import CPU_S_MAX, OUT_OF_MEMORY_EXIT_CODE, SCRIPT_S_MAX
+from meshlb.redis.scripts.limits import (
+    CPU_S_MAX,
+    CPU_S_PER_GRANT,
+    OUT_OF_MEMORY_EXIT_CODE,
+    REPLIES_PER_GRANT,
+    SCRIPT_S_MAX,
+)
 
 LUA_BYTES_MAX: Final = 16 * 1024 * 1024
 """The memory that Lua may keep after a script.
@@ -110,6 +116,8 @@ class _Runner:
         self._held_batches: list[list[list[bytes]]] = []
         """The full batches of deferred commands that come before `_deferred`."""
         self._held_bytes = 0
+        self._reply_count = 0
+        """The number of replies that the current script has waited for."""
 
     def serve(self) -> None:
         """Run the scripts that the node sends, until the node ends."""
@@ -121,6 +129,7 @@ class _Runner:
             # The signals of both timers have no handler, so they kill the process.
             signal.setitimer(signal.ITIMER_PROF, CPU_S_MAX)
             signal.setitimer(signal.ITIMER_REAL, SCRIPT_S_MAX)
+            self._reply_count = 0
             self._lua.limit_met = None
             try:
                 message = {"reply": self._run(*job)}
@@ -189,6 +198,10 @@ class _Runner:
 
     def _call(self, request: list[bytes]) -> PlainReply:
         """Send the deferred commands and `request` to the node, and return the latter's reply."""
+        self._reply_count += 1
+        if self._reply_count % REPLIES_PER_GRANT == 0:
+            left_s, _ = signal.getitimer(signal.ITIMER_PROF)
+            signal.setitimer(signal.ITIMER_PROF, left_s + CPU_S_PER_GRANT)
         self._send_held_batches()
         return self._exchange([*self._take_deferred(), request])
 

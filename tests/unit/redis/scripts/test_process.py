@@ -11,6 +11,7 @@ from typing import Any
 import msgpack
 import pytest
 
+from meshlb.redis.scripts.limits import CALLS_MAX, REPLIES_PER_GRANT
 from meshlb.redis.scripts.process import (
     DEFERRED_BYTES_MAX,
     HELD_BATCHES_BYTES_MAX,
@@ -78,17 +79,35 @@ def test_scripts_are_forgotten_before_the_memory_is_full(node: Node) -> None:
     assert node.say(b"return 1") == {"reply": 1}
 
 
-def test_the_kernel_ends_a_script_at_its_limit_of_cpu_time() -> None:
-    """Lua does not count its instructions within a search."""
-    hasty = "from meshlb.redis.scripts import process; process.CPU_S_MAX = 0.2; process.main()"
-    node = Node("-c", hasty)
+@pytest.fixture
+def hasty_node() -> Iterator[Node]:
+    code = "from meshlb.redis.scripts import process; process.CPU_S_MAX = 0.2; process.main()"
+    node = Node("-c", code)
     with node.sock:
-        for message in ([b"name", [], [], 0], b"return {('a'):rep(1e5):find('.-.-.-.-b')}"):
-            node.sock.sendall(msgpack.packb(message))
-        try:
-            assert node.process.wait(60) == -signal.SIGPROF
-        finally:
-            node.process.kill()
+        yield node
+    node.process.kill()
+    node.process.wait()
+
+
+@pytest.mark.parametrize("replies", [0, REPLIES_PER_GRANT])
+def test_the_kernel_ends_a_script_at_its_limit_of_cpu_time(hasty_node: Node, replies: int) -> None:
+    """Lua does not count its instructions within a search."""
+    calls = b"for i = 0, %d do local x = redis.call('a') end " % replies
+    assert hasty_node.say([b"name", [], [], 0]) is None
+    assert hasty_node.say(calls + b"return {('a'):rep(1e5):find('.-.-.-.-b')}") == [[b"a"]]
+    for _ in range(replies):
+        assert hasty_node.say([7]) == [[b"a"]]
+    hasty_node.sock.sendall(msgpack.packb([7]))
+    assert hasty_node.process.wait(60) == -signal.SIGPROF
+
+
+def test_a_script_has_the_cpu_time_to_use_the_replies_of_all_its_commands(hasty_node: Node) -> None:
+    script = b"local n = 0 for i = 1, %d do n = n + redis.call('a') end return n" % CALLS_MAX
+    assert hasty_node.say([b"name", [], [], 0]) is None
+    answer = hasty_node.say(script)
+    while answer == [[b"a"]]:
+        answer = hasty_node.say([1])
+    assert answer == {"reply": CALLS_MAX}
 
 
 def test_commands_whose_replies_are_not_used_wait_for_the_next_message(node: Node) -> None:
