@@ -22,16 +22,25 @@ SUBJECTS: Final = {
 DESCRIPTIVE_HEADERS: Final = frozenset(
     (
         *("accept", "accept-encoding", "accept-language", "connection", "content-type", "host"),
-        *("origin", "referer", "upgrade", "user-agent"),
+        *("origin", "upgrade"),
     )
 )
 """The headers that describe a request, and do not prove who has sent it."""
+
+SHARED_HEADERS: Final = frozenset(("referer", "user-agent"))
+"""The headers whose refused values name a class of clients, but whose admitted ones may be keys.
+
+Monitors and CDNs often prove themselves with a secret value in one of them.
+"""
 
 FLAG_VALUES: Final = frozenset(("always", "never", "true", "false"))
 """The values that switch something on or off, as in `X-Canary = "always"`."""
 
 KEY_CHARACTERS_MIN: Final = 4
-"""The length of the shortest key, without `*`; shorter values are such as `de`, `v2` and `yes`."""
+"""The length of the shortest key, without `*`.
+
+Shorter values, such as `de` and `v2`, keep nobody out, because a client can try them all.
+"""
 
 Document = Mapping[str, Any]
 
@@ -96,6 +105,7 @@ def _credentials_in(*tables: Document) -> Iterator[_Credential]:
                     spelling = str(name).lower() if option == "header" else str(name)
                     if isinstance(value, str) and not _is_harmless(option, spelling, value):
                         is_pattern = option != "certificate" and (key != option or "*" in value)
+                        is_pattern |= option == "header" and spelling in SHARED_HEADERS
                         yield _Credential(subject.format(spelling), value, is_pattern)
 
 

@@ -24,6 +24,12 @@ def listener_with(option: str, rules: str) -> list[dict[str, Any]]:
         (f"{{ refuse = 403, unless = [{{ {KEY} }}] }}", "{ refuse = 403 }", KEY_TEXT),
         (f'{{ users_file = "users", unless = [{{ {KEY} }}] }}', "", KEY_TEXT),
         ("{ header_regex = { X-Key = '^(old|new)$' } }", "", KEY_TEXT),
+        ('{ header = { Referer = "s3cret" } }', "", "a key in the header referer"),
+        (
+            '{ refuse = 403, unless = [{ header = { User-Agent = "probe-s3cret" } }] }',
+            "{ refuse = 403 }",
+            "a key in the header user-agent",
+        ),
         ('{ cookie = { pass = "s3cret" } }', "", "a key in the cookie pass"),
         ('{ query = { k = "s3cret*" } }', "", "a key in the query parameter k"),
         ("", f"{{ {KEY}, answer = {{ status = 403 }} }}", KEY_TEXT),
