@@ -15,6 +15,7 @@ from typing import Final, NamedTuple, Self
 import structlog
 
 from meshlb.core.configuration.common_file import (
+    MAIN_FILE_LABEL,
     AgreedFile,
     AttachedFile,
     PushedFile,
@@ -58,7 +59,16 @@ class AppliedPush(NamedTuple):
     undo the later pushes.
     """
     attachments: dict[str, FileVersion]
-    """The version of each attachment that this node got last, by its name."""
+    """The version of each attachment that this node got last, by its name.
+
+    It also has `MAIN_FILE_LABEL` if the node has kept its main file when it applied the push.
+    """
+
+    @property
+    def received_digest(self) -> bytes:
+        """The digest of the last push whose main file this node has got; empty if there is none."""
+        kept = self.attachments.get(MAIN_FILE_LABEL)
+        return self.digest if kept is None else kept.digest
 
 
 _NUMBER_CODEC: Final = PayloadCodec(tuple[int, bytes])
@@ -131,6 +141,8 @@ class PushRecord:
             for name, attached in file.attachments.items()
             if name in before or name not in superseded
         }
+        if MAIN_FILE_LABEL in superseded:
+            attachments[MAIN_FILE_LABEL] = FileVersion(self.applied.received_digest, since_ms=0)
         idents = tuple(push.ident for push in agreed.lineage)
         self.applied = AppliedPush(agreed.number, file.digest, idents, attachments)
         self.save()

@@ -8,6 +8,7 @@ which push a node applies, and when.
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import asynccontextmanager, nullcontext
 from functools import partial
+from itertools import takewhile
 from pathlib import Path
 from typing import Final
 
@@ -211,10 +212,15 @@ class PushApplier:
             )
 
     def _is_from_push(self, agreed: AgreedFile, digest: bytes, file: PushedFile | None) -> bool:
-        """Return whether `digest` is that of `file`, or of the last or an earlier push."""
-        digests = [push.digest for push in (agreed.file, file) if push is not None]
-        # `earlier` has the digests of the files that were in force before the last push.
-        return digest in (*digests, self._record.applied.digest, *agreed.earlier)
+        """Return whether `digest` is that of `file`, of the push received last, or a later one.
+
+        If this node has the content of an older push, then somebody has gone back to it by hand.
+        """
+        received = self._record.applied.received_digest
+        last = () if agreed.file is None else (agreed.file.digest,)
+        # `earlier` has the digests of the files that were in force before, the latest first.
+        later = takewhile(lambda each: each != received, (*last, *agreed.earlier))
+        return digest in (received, *later) or (file is not None and digest == file.digest)
 
     def missed_changes(
         self, agreed: AgreedFile, file: PushedFile, is_confirmed: bool

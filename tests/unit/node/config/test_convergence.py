@@ -148,6 +148,8 @@ async def test_a_node_at_an_earlier_push_is_named_even_if_only_a_secret_differs(
         member.reload({"node.toml": WITH_USERS + b"# from a tool"})
     await reconnect(cluster, away)
     assert first.pushing.differing_members() == {"lb-3": "it runs the file of an earlier push"}
+    await first.push(WITH_USERS + b"# from a tool")  # Nobody has edited lb-3, so no force.
+    assert cluster.all_use(WITH_USERS + b"# from a tool")
 
 
 async def test_a_tool_has_time_to_replace_its_own_file_node_by_node(

@@ -219,6 +219,22 @@ async def test_a_replaced_key_in_a_route_returns_only_by_force(
     assert cluster.all_use(before)
 
 
+async def test_only_force_replaces_an_earlier_state_that_a_tool_has_installed_again(
+    mock_clock: MockClock, cluster: Cluster
+) -> None:
+    first = cluster.members[NAMES[0]]
+    await first.push(NO_TOKEN)
+    await first.push(WITH_TOKEN, attachments={"ci.token": b"c" * 40})
+    await trio.sleep(1)
+    for member in cluster.members.values():
+        member.reload({"node.toml": NO_TOKEN})
+    with pytest.raises(AdminError) as caught:
+        await first.push(WITH_TOKEN + b"# from a stale copy")
+    assert "was edited on that node after push 2" in caught.value.faults[0]
+    await first.push(WITH_TOKEN, is_forced=True)
+    assert (first.file.path.parent / "node.toml.before-push-3").read_bytes() == NO_TOKEN
+
+
 async def test_a_refused_key_in_a_file_that_no_push_carries_does_not_hinder_going_back(
     mock_clock: MockClock, cluster: Cluster, tmp_path: Path
 ) -> None:
