@@ -641,7 +641,11 @@ class ConfigPusher:
         """Raise `AdminError` if `file` brings back an earlier state by mistake, or a credential."""
         last_push = agreed.file
         names = await in_own_thread(agreed.outdated_in, file)
-        if last_push is None or not (names or file.goes_back_to):
+        if last_push is None:
+            return
+        # The last push is an earlier state too, once all members have reloaded another file.
+        undoes_reload = file.digest == last_push.digest and self._is_replaced(last_push)
+        if not (names or file.goes_back_to or undoes_reload):
             return
         config = self.participant.file
         # The files of a node that has missed a push are a stale copy too.

@@ -235,6 +235,22 @@ async def test_only_force_replaces_an_earlier_state_that_a_tool_has_installed_ag
     assert (first.file.path.parent / "node.toml.before-push-3").read_bytes() == NO_TOKEN
 
 
+async def test_a_key_that_a_reload_has_replaced_returns_with_the_last_push_only_by_force(
+    mock_clock: MockClock, cluster: Cluster
+) -> None:
+    first = cluster.members[NAMES[0]]
+    before, after = (
+        with_route(f'pool = "app", header = {{ X-Key = "{key}" }}') for key in ("leaked", "fresh")
+    )
+    await first.push(before)
+    await trio.sleep(1)
+    for member in cluster.members.values():
+        member.reload({"node.toml": after})
+        member.file.path.write_bytes(before)
+    with pytest.raises(AdminError, match="would accept a key in the header x-key again"):
+        await first.push(before)
+
+
 async def test_a_refused_key_in_a_file_that_no_push_carries_does_not_hinder_going_back(
     mock_clock: MockClock, cluster: Cluster, tmp_path: Path
 ) -> None:
