@@ -10,6 +10,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from typing import Any, Final, NamedTuple
 
 from meshlb.config import paths
+from meshlb.config.schema.route import CONDITIONS
 
 SUBJECTS: Final = {
     "header": "a key in the header {}",
@@ -42,6 +43,12 @@ KEY_CHARACTERS_MIN: Final = 4
 Shorter values, such as `de` and `v2`, keep nobody out, because a client can try them all.
 """
 
+SCOPE_OPTIONS: Final = frozenset((*CONDITIONS, "url_regex", "deny"))
+"""The options that say to which requests of a client a route or an access rule applies."""
+
+LISTS_OF_ALTERNATIVES: Final = frozenset(("deny", "from", "method"))
+"""The `SCOPE_OPTIONS` in which a further item makes the rule apply to more requests."""
+
 Document = Mapping[str, Any]
 
 
@@ -56,34 +63,61 @@ class _Credential(NamedTuple):
 
 
 class _Uses(NamedTuple):
-    """How many rules admit each credential, and how many keep it out."""
+    """The rules that admit each credential, and those that keep it out."""
 
     admitting: Counter[_Credential]
-    barring: Counter[_Credential]
+    excepting: Counter[_Credential]
+    """How many admitting rules make an exception for it."""
+    refusing: dict[_Credential, list[Document]]
+    """The scope of each rule that refuses it: the listener's name, and the `SCOPE_OPTIONS`."""
 
 
 def revived_inline(earlier: Iterable[Document], current: Iterable[Document]) -> set[str]:
-    """Describe the credentials that `earlier` admits in more rules, or bars in fewer."""
+    """Describe the credentials that `earlier` admits in more rules, or bars in fewer places."""
     before = _uses_in(earlier)
     now = _uses_in(current)
-    unbarred = [each for each in now.barring - before.barring if not each.is_pattern]
-    return {each.description for each in (*(before.admitting - now.admitting), *unbarred)}
+    unbarred = set(now.excepting - before.excepting)
+    for credential, scopes in now.refusing.items():
+        earlier_scopes = before.refusing.get(credential, [])
+        if not all(any(_covers(old, new) for old in earlier_scopes) for new in scopes):
+            unbarred.add(credential)
+    revived = [*(before.admitting - now.admitting)]
+    revived += [credential for credential in unbarred if not credential.is_pattern]
+    return {credential.description for credential in revived}
 
 
 def _uses_in(documents: Iterable[Document]) -> _Uses:
-    uses = _Uses(Counter(), Counter())
-    for document in documents:
-        for rule in _tables_at(document, "listener.*.routes.*", "listener.*.access.*"):
+    uses = _Uses(Counter(), Counter(), {})
+    listeners = (table for document in documents for table in _tables_at(document, "listener.*"))
+    for listener in listeners:
+        for rule in _tables_at(listener, "routes.*", "access.*"):
             required = _credentials_in(rule, *_tables_at(rule, "also.*"))
             excepted = [*_credentials_in(*_tables_at(rule, "unless.*"))]
             # An exception may lead past a login or a limit, so it admits whatever its rule does.
             uses.admitting.update(excepted)
             if _refuses(rule):
-                uses.barring.update(required)
+                scope = {option: rule[option] for option in SCOPE_OPTIONS & rule.keys()}
+                scope["listener"] = listener.get("name")
+                for credential in required:
+                    uses.refusing.setdefault(credential, []).append(scope)
             else:
                 uses.admitting.update(required)
-                uses.barring.update(excepted)
+                uses.excepting.update(excepted)
     return uses
+
+
+def _covers(scope: Document, other: Document) -> bool:
+    """Return whether a rule with `scope` is sure to apply wherever one with `other` does."""
+    for option, value in scope.items():
+        if option in LISTS_OF_ALTERNATIVES:
+            items = {*paths.texts(value)}
+            other_items = {*paths.texts(other.get(option))}
+            # A missing or empty list matches everything.
+            if items and not (other_items and other_items <= items):
+                return False
+        elif other.get(option) != value:
+            return False
+    return True
 
 
 def _refuses(rule: Document) -> bool:

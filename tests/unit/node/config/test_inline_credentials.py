@@ -33,6 +33,8 @@ def listener_with(option: str, rules: str) -> list[dict[str, Any]]:
         ('{ cookie = { pass = "s3cret" } }', "", "a key in the cookie pass"),
         ('{ query = { k = "s3cret*" } }', "", "a key in the query parameter k"),
         ("", f"{{ {KEY}, answer = {{ status = 403 }} }}", KEY_TEXT),
+        (f'{{ {KEY}, refuse = 403, path = "/a" }}', f"{{ {KEY}, refuse = 404 }}", KEY_TEXT),
+        (f'{{ {KEY}, refuse = 403, method = ["PUT"] }}', f"{{ {KEY}, refuse = 403 }}", KEY_TEXT),
         ("{}", f"{{ unless = [{{ {KEY} }}] }}", KEY_TEXT),
         (
             "",
@@ -56,6 +58,8 @@ def test_a_route_revives_a_credential_but_the_opposite_change_does_not(
     [
         ('{ users = ["ali", "bea"], allow = ["*"] }', '{ users = ["ali"], allow = ["*"] }'),
         ("", '{ users = ["bea"], deny = ["*"] }'),
+        ('{ users = ["bea"], deny = ["a.test"] }', '{ users = ["bea"], deny = ["a.test", "*"] }'),
+        ('{ users = ["ali"], deny = ["*"] }', '{ users = ["ali", "bea"], deny = ["*"] }'),
     ],
 )
 def test_an_access_rule_revives_a_user(earlier: str, current: str) -> None:
