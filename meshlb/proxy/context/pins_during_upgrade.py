@@ -234,7 +234,10 @@ class PinsDuringUpgrade:
         """Pass `answer` to the callback of a query, unless the query has been answered already."""
         pending = self._pending.pop(query_id, None)
         if pending is not None:
-            _, on_answer = pending
+            query, on_answer = pending
+            if answer is None and query.verb is PinVerb.CLAIM:
+                # Release 0.10.0 answers a fetch as a look-up; see `pin_queries`.
+                answer = NoQuorumError("the key has no pin")
             on_answer(answer)
 
     async def take_queries(self) -> dict[int, PinQuery]:

@@ -5,6 +5,7 @@ stick table) and to claim them (have the cluster agree on a proposal). These lis
 `control_channel` protocol:
 
     query      [number, verb, key, proposal or nil, epoch or nil]
+    fetch      [number, "look-up", key, nil, nil, proposal]
     proposal   [pool, backend, rule, ttl_s, max_age_s or nil, moved_from, moved_from_epoch,
                 choice, is_shared]
     answer     [number, a pin, or the reason of a refusal, or nil]
@@ -22,7 +23,7 @@ from collections.abc import Collection, Mapping, Sequence
 from functools import partial
 from typing import Any, Final
 
-from meshlb.core.pins.pin import NO_BACKEND, Choice, Pin, Proposal
+from meshlb.core.pins.pin import FETCH_BACKEND, NO_BACKEND, Choice, Pin, Proposal
 from meshlb.errors import NoQuorumError
 from meshlb.model import KeySource, SessionKey
 from meshlb.net.callbacks import await_callbacks
@@ -44,10 +45,15 @@ _CHOICES: Final = {word: choice for choice, word in _CHOICE_WORDS.items()}
 
 def pack_queries(queries: Mapping[int, PinQuery]) -> list[list[Any]]:
     """Pack queries, which are keyed by their numbers, for a message."""
-    return [
-        [number, verb.value, key, proposal and _pack_proposal(proposal), epoch]
-        for number, (verb, key, proposal, epoch) in queries.items()
-    ]
+    return [[number, *_pack_query(query)] for number, query in queries.items()]
+
+
+def _pack_query(query: PinQuery) -> list[Any]:
+    verb, key, proposal, epoch = query
+    if proposal is not None and proposal.backend == FETCH_BACKEND:
+        # Release 0.10.0 would pin the key to that dummy backend. It reads this as a look-up.
+        return [PinVerb.LOOK_UP.value, key, None, None, _pack_proposal(proposal)]
+    return [verb.value, key, proposal and _pack_proposal(proposal), epoch]
 
 
 def _pack_proposal(proposal: Proposal) -> list[Any]:
@@ -61,11 +67,15 @@ def _pack_proposal(proposal: Proposal) -> list[Any]:
 
 def unpack_queries(packed: Sequence[Sequence[Any]]) -> dict[int, PinQuery]:
     """Return the queries that `pack_queries` has packed."""
-    return {
-        number: PinQuery(PinVerb(verb), key, proposal and _unpack_proposal(key, proposal), epoch)
-        # Fields that a later release may add are ignored.
-        for number, verb, key, proposal, epoch, *_ in packed
-    }
+    return {number: _unpack_query(fields) for number, *fields in packed}
+
+
+def _unpack_query(packed: Sequence[Any]) -> PinQuery:
+    # Fields that a later release may add are ignored.
+    verb, key, proposal, epoch, fetch, *_ = (*packed, None)
+    if fetch is not None:
+        return PinQuery(PinVerb.CLAIM, key, _unpack_proposal(key, fetch))
+    return PinQuery(PinVerb(verb), key, proposal and _unpack_proposal(key, proposal), epoch)
 
 
 def _unpack_proposal(key: SessionKey, packed: Sequence[Any]) -> Proposal:

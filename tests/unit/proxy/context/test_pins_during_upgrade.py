@@ -5,7 +5,7 @@ import pytest
 import trio
 import trio.testing
 
-from meshlb.core.pins.pin import Proposal
+from meshlb.core.pins.pin import FETCH_BACKEND, Proposal
 from meshlb.errors import NoQuorumError
 from meshlb.model import BackendName, KeySource, PoolName, SessionKey
 from meshlb.proxy.context.pins_during_upgrade import QUERIES_MAX, PinsDuringUpgrade
@@ -62,6 +62,28 @@ async def test_a_claim_that_the_next_process_refuses_is_refused_with_its_reason(
     theirs.refuses = True
     with pytest.raises(NoQuorumError, match="in a minority"):
         await old.claim(proposal())
+
+
+async def test_a_fetch_reaches_the_table_of_the_next_process(old):
+    with pytest.raises(NoQuorumError, match="a single node has no pins to fetch"):
+        await old.claim(proposal(FETCH_BACKEND))
+
+
+async def test_a_release_without_fetches_only_looks_the_key_up(nursery, theirs):
+    paused = plane_table(DictTable(), is_paused=True)
+
+    async def relay_to_0_10() -> None:
+        while True:
+            packed = sent(pack_queries(await paused.take_queries()))
+            queries = unpack_queries([query[:5] for query in packed])
+            assert [query.proposal for query in queries.values()] == [None], "it would make a pin"
+            deliver_answers(paused, sent(await answer_queries(plane_table(theirs), queries)))
+
+    nursery.start_soon(relay_to_0_10)
+    with pytest.raises(NoQuorumError):
+        await paused.claim(proposal(FETCH_BACKEND))
+    pin = await theirs.claim(proposal())
+    assert await paused.claim(proposal(FETCH_BACKEND)) == pin
 
 
 async def test_a_decision_gets_the_time_at_which_its_wait_has_ended(nursery, autojump_clock):
