@@ -5,11 +5,13 @@ changes something calls `note_change`. `exit_codes.run_and_exit` then prints the
 `has_changed` and any `error`. Until then, text for stdout goes to stderr.
 """
 
+__lazy_modules__ = ["json"]
+
+import json
 import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, redirect_stdout
 from typing import Any, TextIO
-lazy import json
 
 import click
 
