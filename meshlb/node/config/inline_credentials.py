@@ -121,9 +121,8 @@ def _covers(scope: Document, other: Document) -> bool:
 
 
 def _refuses(rule: Document) -> bool:
-    statuses = (status for _, status in paths.find(rule, "answer.status"))
-    is_error = any(isinstance(status, int) and status >= 400 for status in statuses)
-    return is_error or "refuse" in rule or bool(rule.get("deny"))
+    """Return whether `rule` keeps its clients from the backends; any own response does."""
+    return bool(rule.keys() & {"answer", "redirect", "refuse"} or rule.get("deny"))
 
 
 def _credentials_in(*tables: Document) -> Iterator[_Credential]:

@@ -35,6 +35,8 @@ def listener_with(option: str, rules: str) -> list[dict[str, Any]]:
         ("", f"{{ {KEY}, answer = {{ status = 403 }} }}", KEY_TEXT),
         (f'{{ {KEY}, refuse = 403, path = "/a" }}', f"{{ {KEY}, refuse = 404 }}", KEY_TEXT),
         (f'{{ {KEY}, refuse = 403, method = ["PUT"] }}', f"{{ {KEY}, refuse = 403 }}", KEY_TEXT),
+        (f"{{ {KEY} }}", f'{{ {KEY}, answer = {{ text = "retired" }} }}', KEY_TEXT),
+        (f"{{ {KEY} }}", f'{{ {KEY}, redirect = "/retired" }}', KEY_TEXT),
         ("{}", f"{{ unless = [{{ {KEY} }}] }}", KEY_TEXT),
         (
             "",
