@@ -6,6 +6,7 @@ import only what 0.10.0 has.
 """
 
 from collections.abc import Iterator, Mapping
+from itertools import product
 from typing import Any, Final
 
 from meshlb.config import paths
@@ -92,16 +93,17 @@ def _login_has_a_path(document: Mapping[str, Any]) -> Iterator[str]:
 
 def _conditions_are_not_empty(document: Mapping[str, Any]) -> Iterator[str]:
     """Refuse tables of `unless` and `also` that match more than they seem to."""
-    for option in ("unless", "also"):
-        for option_path, table in paths.find(document, f"listener.*.routes.*.{option}.*"):
+    for rules, option in product(("routes", "access"), ("unless", "also")):
+        for option_path, table in paths.find(document, f"listener.*.{rules}.*.{option}.*"):
             if not isinstance(table, Mapping):
                 continue
-            if table.get("method") == []:
+            # `checks` refuses the other empty lists of an access rule.
+            if rules == "routes" and table.get("method") == []:
                 yield (
                     f"{paths.show(option_path, 'method')}: is empty, which would match every"
                     f" method; list some, or remove this table from `{option}`"
                 )
-            elif table.keys() <= {"exact"}:
+            elif table.keys() <= {"exact", "not_from"} and not table.get("not_from"):
                 yield (
                     f"{paths.show(option_path)}: has no condition, so it would match every request;"
                     f" add one, or remove this table from `{option}`"

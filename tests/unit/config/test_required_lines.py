@@ -65,3 +65,12 @@ def test_an_empty_condition_is_refused(option: str, table: str) -> None:
     route = f'routes = [{{ refuse = 403, {option} = [{{ path = "/b" }}, {table}] }}]'
     (fault,) = faults_of(with_listener(route))
     assert f"routes[0].{option}[1]" in fault
+
+
+@pytest.mark.parametrize("option", ["unless", "also"])
+@pytest.mark.parametrize("table", ["{}", "{ method = [] }", "{ not_from = [] }", "{ to = [] }"])
+def test_an_empty_condition_of_an_access_rule_is_refused(option: str, table: str) -> None:
+    rule = f'{{ deny = ["a.test:*"], {option} = [{{ not_from = ["10.0.0.1"] }}, {table}] }}'
+    proxy = f'name = "out"\nbind = "127.0.0.1:3128"\nprotocol = "forward"\naccess = [{rule}]'
+    (fault,) = faults_of(f"{MINIMAL}\n[[listener]]\n{proxy}")
+    assert f"access[0].{option}[1]" in fault
