@@ -44,6 +44,16 @@ def test_without_rules_a_request_is_balanced_and_nothing_is_kept():
     assert pool.table.pins == {}
 
 
+def test_a_client_stays_at_the_backend_of_its_login_if_no_backend_takes_pins():
+    pool = FakePool(HEADER)
+    for backend in pool.backends.values():
+        backend.is_sticky = False
+    request = pool.parser.parse(b"GET / HTTP/1.1\r\nHost: shop\r\nX-Key: k\r\n\r\n")
+    for _ in range(3):
+        decision = pool.chooser.route_favouring(pool.backends["s3"], request, b"192.0.2.1", NOW)
+        assert (decision.backend, decision.proposal) == (pool.backends["s3"], None)
+
+
 def test_a_preferred_backend_is_used_unless_a_pin_overrides_it():
     pool = FakePool(HEADER, COOKIE)
     near = pool.backends["s3"]
