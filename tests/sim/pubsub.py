@@ -13,6 +13,7 @@ from typing import Any
 
 import msgpack
 
+from meshlb.core.membership.timings import LAN
 from meshlb.model import NodeName
 from meshlb.node.redis.pubsub_wiring import HANDLERS
 from meshlb.redis.protocol.resp import RESP2
@@ -67,7 +68,10 @@ class Node:
         """Whether no process runs; the nodes that can reach the machine know that."""
         self.end_state = PeerState.SEEMS_ENDED
         self.upkeep_at = 0.0
-        self.hub = Hub(self, now=self.now)
+        self.hub = self.new_hub()
+
+    def new_hub(self) -> Hub:
+        return Hub(self, now=self.now, given_up_after_s=LAN.suspicion_s)
 
     @property
     def state(self) -> PeerState:
@@ -221,7 +225,7 @@ class Cluster:
     def start(self, node: Node) -> None:
         """Start a node that has ended, with an empty hub."""
         node.has_ended = False
-        node.hub = Hub(node, now=node.now)
+        node.hub = node.new_hub()
         self.connect()
 
     def restart(self, node: Node) -> None:
@@ -246,7 +250,7 @@ class Cluster:
             node.is_stalled = True
             self.run(self.rng.uniform(0.1, 2))
             node.is_stalled = False
-            node.hub = Hub(node, now=node.now)
+            node.hub = node.new_hub()
             node.hub.restore(msgpack.unpackb(state))
             self.connect()
             first_unsent = len(self.sent)

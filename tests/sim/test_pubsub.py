@@ -426,6 +426,28 @@ def test_a_stalled_node_does_not_take_a_closed_link_for_a_crash_with_working_lin
     assert are_connected(cluster) == [False, True]
 
 
+@pytest.mark.parametrize("is_link_read_first", [True, False])
+@pytest.mark.parametrize(("closed_after_s", "stays"), [(1.0, True), (2.6, False)])
+def test_in_a_short_stall_only_an_early_close_is_a_crash_with_working_links(
+    closed_after_s: float, stays: bool, is_link_read_first: bool
+) -> None:
+    """Later, the peer may have taken the node for dead, closed the link, and gone on."""
+    cluster = subscribed()
+    stalled, publisher, _ = cluster.nodes
+    stalled.hub.upkeep(is_in_majority=True)
+    stalled.is_stalled = True
+    cluster.run(2.8)
+    stalled.is_stalled = False
+    if not is_link_read_first:
+        stalled.hub.upkeep(is_in_majority=True)
+    del stalled.outgoing[publisher.name], publisher.outgoing[stalled.name]
+    publisher.hub.on_link_closed(stalled.name)
+    stalled.hub.on_link_closed(publisher.name, LinkEnd.CLOSED_BY_PEER, age_s=2.8 - closed_after_s)
+    cluster.crash(publisher)
+    cluster.settle()
+    assert are_connected(cluster) == [stays, True]
+
+
 @pytest.mark.parametrize("announces_its_end", [True, False])
 def test_only_of_an_older_node_is_it_enough_to_hear_that_it_has_left(announces_its_end) -> None:
     """Releases up to 0.10.0 do not announce their last publication."""

@@ -123,6 +123,9 @@ class Link:
         self.silence_before_reset_s = 0.0
         """If the peer's machine has reset the link: for how long it had sent no packet when this
         machine last sent one. After a cut, a reset only comes in answer to such a packet."""
+        self.last_packet_age_s = 0.0
+        """How long before the link's end its last packet had arrived, which is usually the peer's
+        close. That is long if this process has been stalled."""
         self._on_outbox_space = on_low
         self._on_unknown = on_unknown
         self._stream = stream
@@ -222,6 +225,9 @@ class Link:
         if self.is_open:
             self.is_open = False
             self.close_reason = reason
+            with suppress(OSError):  # The socket may be closed already.
+                age_s = since_last_ack_s(cast("socket.socket", self._socket))
+                self.last_packet_age_s = age_s if age_s < math.inf else 0.0
             self._outbox.clear()
             self.outbox_bytes = 0
             self._cancel_scope.cancel()

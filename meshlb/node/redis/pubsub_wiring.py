@@ -39,7 +39,12 @@ HANDLERS: Final[dict[Topic[Any], Callable[[Hub, NodeName, Any], None]]] = {
 def hub_on(mesh: Mesh, reactor: Reactor) -> Hub:
     """Return a hub that exchanges messages over `mesh`, which must not have any links yet."""
     links = mesh.best_effort
-    hub = Hub(links, has_cluster=mesh.keys is not None, round_trip=partial(_round_trip, mesh))
+    hub = Hub(
+        links,
+        has_cluster=mesh.keys is not None,
+        round_trip=partial(_round_trip, mesh),
+        given_up_after_s=mesh.membership.timings.suspicion_s,
+    )
     for topic, handler in HANDLERS.items():
         mesh.broadcasts.handle(topic, partial(handler, hub))
     links.batch(payloads.PUBLICATIONS, reactor.call_after_batch)
@@ -51,8 +56,10 @@ def hub_on(mesh: Mesh, reactor: Reactor) -> Hub:
         hub.on_link_opened(link.name)
 
     def on_closed(peer: NodeName) -> None:
-        link = open_links.pop(peer, None)
-        hub.on_link_closed(peer, LinkEnd.LOST if link is None else _end_of(link, mesh))
+        if (link := open_links.pop(peer, None)) is None:
+            hub.on_link_closed(peer)
+        else:
+            hub.on_link_closed(peer, _end_of(link, mesh), age_s=link.last_packet_age_s)
 
     links.watch(opened=hub.on_postings_missed, closed=on_closed)
     links.watch_links(opened=on_opened, has_space=hub.on_link_space)

@@ -133,8 +133,12 @@ class Hub:
         has_cluster: bool = True,
         round_trip: RoundTrip = assume_arrival,
         now: Callable[[], float] = _since_boot,
+        given_up_after_s: float = STALL_S,
     ) -> None:
-        """Start without clients or peers; a node without a cluster keeps no messages for any."""
+        """Start without clients or peers; a node without a cluster keeps no messages for any.
+
+        `given_up_after_s` is the shortest stall in which a peer may take this node for dead.
+        """
         self._links = links
         self._has_cluster = has_cluster
         self.now = now
@@ -149,6 +153,9 @@ class Hub:
         self._receiver = PublicationReceiver(links, now=now)
         self._upkeep_at = now()
         self._stalled_until = -math.inf
+        self._given_up_after_s = given_up_after_s
+        self._given_up_between = (math.inf, -math.inf)
+        """The last period in which a peer may have taken this stalled node for dead."""
         self._barrier = Barrier(links, round_trip, self.peers)
         self.clients: set[Subscriber] = set()
         """All clients that are connected to this node, with or without subscriptions."""
@@ -239,10 +246,17 @@ class Hub:
         self._receiver.on_link_opened(peer)
         self.jobs.submit(self._request(peer))
 
-    def on_link_closed(self, peer: NodeName, end: LinkEnd = LinkEnd.LOST) -> None:
-        """Keep messages for `peer`, which cannot be reached any more, and drop its counts."""
+    def on_link_closed(
+        self, peer: NodeName, end: LinkEnd = LinkEnd.LOST, *, age_s: float = 0.0
+    ) -> None:
+        """Keep messages for `peer`, which cannot be reached any more, and drop its counts.
+
+        `age_s` is how long ago the peer's close has reached this machine.
+        """
+        closed_at = self.now() - age_s
         self._notice_stall()  # After a stall, the links may be read before `upkeep` runs.
-        if self.now() < self._stalled_until + STALL_S:
+        since, until = self._given_up_between
+        if since <= closed_at <= until or self.now() < self._stalled_until + STALL_S:
             end = LinkEnd.LOST  # The peer may have closed the link long ago, and gone on.
         self._keep_events_for(peer)
         self._sender.on_link_closed(peer)
@@ -350,8 +364,11 @@ class Hub:
             self.jobs.submit(self._event_demand.forget(peer))
 
     def _notice_stall(self) -> None:
-        if self.now() - self._upkeep_at > STALL_S:
-            self._stalled_until = self.now()
+        now = self.now()
+        if now - self._upkeep_at > STALL_S:
+            self._stalled_until = now
+        if now - self._upkeep_at > self._given_up_after_s:
+            self._given_up_between = (self._upkeep_at + self._given_up_after_s, now)
 
     # Called when the node stops ----------------------------------------------------------
 
