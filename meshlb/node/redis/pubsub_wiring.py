@@ -74,8 +74,10 @@ def _end_of(link: Link, mesh: Mesh) -> LinkEnd:
     is_same_process = member.boot_id == link.peer.boot_id
     if is_same_process and member.state is MemberState.LEFT:
         return LinkEnd.PEER_LEFT
-    if link.close_reason not in CLOSED_BY_PEER or link.silence_before_reset_s > SILENCE_S_MAX:
+    if link.close_reason not in CLOSED_BY_PEER:
         return LinkEnd.LOST
+    if link.silence_before_reset_s > SILENCE_S_MAX:
+        return LinkEnd.RESET_IN_SILENCE
 
     # If the peer was suspected or has restarted, its machine's close has been held up on the way.
     # But a node that was busy reads that news together with the close.

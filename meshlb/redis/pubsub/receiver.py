@@ -88,6 +88,11 @@ class LinkEnd(Enum):
     """The link has failed, or the peer was not answering."""
     CLOSED_BY_PEER = auto()
     """The peer's machine has closed a working link, as it does when the process exits."""
+    RESET_IN_SILENCE = auto()
+    """The peer's machine has reset a link on which it had been silent, as it does after a cut.
+
+    So it does if a packet reaches a quiet link while the process exits, and is not acknowledged.
+    """
     PEER_LEFT = auto()
     """This node has closed the link, because it has learned that the peer has left the cluster."""
 
@@ -107,6 +112,7 @@ class Doubt(Enum):
     """Why nobody can tell whether subscribers have missed messages; the values are for the log."""
 
     ENDED = "the member has ended without a working link to this node"
+    RESET = "the member has ended and reset a silent link, which may have been cut"
     ABSENT = "the member has been absent for too long"
     RESTORED = "the member was restored from a snapshot"
     EVENTS = "the member has made keyspace events before it knew of the subscription"
@@ -152,6 +158,8 @@ class _Source:
 
     That is infinity from a working link's close until a sign of life.
     """
+    doubt: Doubt = Doubt.ENDED
+    """Why the peer's end may have lost publications, given how its last link has ended."""
     alive_since: float = math.inf
     """Since when the peer has counted as alive without a link."""
     is_open: bool = False
@@ -167,6 +175,7 @@ class _Source:
         if self.interrupted_at is not None:
             return
         self.interrupted_at = now
+        self.doubt = Doubt.RESET if end is LinkEnd.RESET_IN_SILENCE else Doubt.ENDED
         if now - self.started_at > KEEP_S_MAX:  # No kept publication is as old as an earlier link.
             self.log_began_by = self.log_began_by_last_link
 
@@ -198,7 +207,7 @@ class _Source:
         # The log stays open, as the peer may still be publishing behind a partition or a firewall.
         if state is PeerState.SEEMS_ENDED:
             self.is_end_reported = True
-            return Loss.possible(Doubt.ENDED, published_by=now)
+            return Loss.possible(self.doubt, published_by=now)
         if now - self.interrupted_at > ABSENT_S_MAX and not self.is_absence_reported:
             self.is_absence_reported = True
             return Loss.possible(Doubt.ABSENT, published_by=now)
@@ -208,7 +217,7 @@ class _Source:
         """Note that the peer's log has ended by that time; return what may be lost with it."""
         may_have_lost = self.is_open and ended_by > self.may_exit_until
         self.is_open = False
-        return Loss.possible(Doubt.ENDED, published_by=ended_by) if may_have_lost else None
+        return Loss.possible(self.doubt, published_by=ended_by) if may_have_lost else None
 
     def restart(self, start: ReplayStart, now: float) -> Loss | None:
         """Follow the peer on a new link; return what may be lost if its log is not the same."""

@@ -14,7 +14,7 @@ import pytest
 from redis import Redis, RedisError, ResponseError
 
 from meshlb.node.redis.pubsub_wiring import SILENCE_S_MAX
-from meshlb.redis.pubsub.receiver import EXIT_NOTICE_S_MAX
+from meshlb.redis.pubsub.receiver import EXIT_NOTICE_S_MAX, Doubt
 from tests.peers.harness import backends, socketio
 from tests.peers.harness.backends import require
 from tests.peers.harness.child import PATIENCE_S, REPOSITORY, Child, wait_until
@@ -434,6 +434,7 @@ def test_a_crash_in_a_short_cut_disconnects_the_subscribers(network: Network, me
     wait_until(lambda: here.output().count(LINK_CLOSED) > closed_count, "the link is reset")
     mesh.start_again([publisher])
     are_disconnected([subscriber])
+    wait_until(lambda: Doubt.RESET.value in here.output(), "the log has the reason")
 
 
 def test_a_node_that_publishes_behind_a_rejecting_firewall_and_ends_disconnects_the_subscribers(

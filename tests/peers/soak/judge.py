@@ -112,9 +112,15 @@ class Judge:
 
     def was_absent(self, node: str, at: float) -> bool:
         """Return whether a node had no users: before the run, or from a kill until its return."""
+        return at < 0 or self.was_killed(node, at) or self._fails_by(NODE_STOPPED, node, at)
+
+    def was_killed(self, node: str, at: float) -> bool:
+        """Return whether `at` lies between a kill of the node and its return."""
+        return self._fails_by(NODE_KILLED, node, at)
+
+    def _fails_by(self, title: str, node: str, at: float) -> bool:
         failure = Incident(Harm.FAILED, at, at, node, "")
-        absences = (it for it in self.causes if it.title in (NODE_KILLED, NODE_STOPPED))
-        return at < 0 or any(it.explains(failure) for it in absences)
+        return any(it.explains(failure) for it in self.causes if it.title == title)
 
     def decide(self, *, before: float = math.inf) -> list[Incident]:
         """Judge the incidents up to a time, and return the violations among them."""

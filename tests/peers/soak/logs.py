@@ -6,6 +6,7 @@ from datetime import datetime
 from pathlib import Path
 from typing import Any
 
+from meshlb.redis.pubsub.receiver import Doubt
 from tests.peers.harness.mesh import DUTIES_GIVEN_UP
 from tests.peers.soak.judge import Cause, Harm, Incident, Judge
 
@@ -53,18 +54,21 @@ class LogReader:
         elif level != "info":
             self._judge.events.append((at, f"{self._node} logs: {text[:200]}"))
         if event == STALLED_CLIENTS_CUT:
-            self._allow_redis_cuts(at)
+            self._allow_redis_cuts(at, "an upgrade cut stalled Redis clients")
+        is_reset = fields.get("reason") == Doubt.RESET.value
+        if is_reset and self._judge.was_killed(fields["member"], at):
+            self._allow_redis_cuts(at, "a killed node reset a quiet link")
         self._follow_membership(at, event, fields)
         self._follow_sickness(at, event, fields)
 
-    def _allow_redis_cuts(self, at: float) -> None:
-        """Excuse the streams that an upgrade has cut because they were behind with reading."""
+    def _allow_redis_cuts(self, at: float, title: str) -> None:
+        """Excuse the streams that the node says it has just cut."""
 
         def allows(incident: Incident) -> bool:
             return (incident.node, incident.protocol, incident.harm) == cut
 
         cut = self._node, "Redis", Harm.CUT
-        self._judge.causes.append(Cause("an upgrade cut stalled Redis clients", allows, at - 1, at))
+        self._judge.causes.append(Cause(title, allows, at - 1, at))
 
     def _follow_sickness(self, at: float, event: str, fields: dict[str, Any]) -> None:
         """Note while the node closes idle Redis connections, as it does if its disk is busy."""

@@ -10,6 +10,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from meshlb.redis.pubsub.receiver import Doubt
 from tests.peers.harness.child import PYTHON, REPOSITORY, Child, wait_until
 from tests.peers.soak.judge import NODE_KILLED, Cause, Harm, Incident, Judge
 from tests.peers.soak.logs import LogReader
@@ -70,6 +71,21 @@ def test_only_the_minority_of_a_running_node_explains_a_move_and_none_a_tracebac
     LogReader("lb-2", log, judge).read()
     judge.undecided.append(Incident(Harm.MOVED, 0, 7_200, "lb-1", "moved"))
     assert [it.harm for it in judge.decide()] == [Harm.DEFECT] * 2 + [Harm.MOVED] * is_killed
+
+
+@pytest.mark.parametrize("is_killed", [True, False])
+@pytest.mark.parametrize("doubt", [Doubt.RESET, Doubt.ENDED])
+def test_only_the_reset_of_a_killed_node_explains_a_cut_subscriber_elsewhere(
+    tmp_path: Path, doubt: Doubt, is_killed: bool
+) -> None:
+    judge, log = Judge(), tmp_path / "log"
+    if is_killed:
+        judge.causes.append(Cause(NODE_KILLED, lambda it: it.node == "lb-3", -1))
+    line = {"event": "disconnected", "level": "warning", "timestamp": str(datetime.now(UTC))}
+    log.write_text(json.dumps(line | {"member": "lb-3", "reason": doubt.value}) + "\n")
+    LogReader("lb-1", log, judge).read()
+    judge.undecided.append(Incident(Harm.CUT, -9, judge.now(), "lb-1", "cut", "Redis"))
+    assert (judge.decide() == []) == (is_killed and doubt is Doubt.RESET)
 
 
 def test_sickness_explains_only_cuts_of_redis_clients_while_it_lasts(tmp_path: Path) -> None:
