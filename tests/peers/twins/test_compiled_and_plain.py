@@ -2,6 +2,7 @@
 
 import asyncio
 import re
+import subprocess
 from pathlib import Path
 from typing import Annotated
 
@@ -10,6 +11,7 @@ import pytest
 from meshlb.config.schema import PoolSettings, Table
 from meshlb.config.values.kinds import FLAG, duration, text
 from meshlb.native import is_installed
+from tests.peers.harness.child import PYTHON, REPOSITORY
 from tests.peers.harness.sanitizers import run_folder
 from tests.peers.twins.compiled.comparison import (
     BATCH_CASES,
@@ -48,6 +50,13 @@ async def compare(folder: Path, seeds: range, program: Program) -> None:
 @pytest.mark.parametrize("seeds", [range(6), range(6, 32)], ids=["few", "more"])
 def test_a_compiled_node_behaves_like_a_plain_one(tmp_path: Path, seeds: range) -> None:
     asyncio.run(compare(tmp_path / "twins", seeds, COMPILED))
+
+
+@needs_compiler
+def test_the_command_replays_a_seed() -> None:
+    argv = [PYTHON, "-m", "tests.peers.twins.compiled", "--seed", "1", "--patience", "60"]
+    output = subprocess.check_output(argv, cwd=REPOSITORY, text=True)
+    assert "1 configurations, 0 differences" in output
 
 
 @needs_compiler

@@ -2,6 +2,7 @@
 
 import argparse
 import asyncio
+import multiprocessing
 import os
 import shutil
 import sys
@@ -37,7 +38,8 @@ def main() -> None:
     seeds = range(chosen.seed, chosen.seed + chosen.seeds)
     batches = [seeds[at : at + BATCH_CASES] for at in range(0, len(seeds), BATCH_CASES)]
     shares = [batches[job :: chosen.jobs] for job in range(min(chosen.jobs, len(batches)))]
-    with ProcessPoolExecutor(len(shares)) as jobs:
+    # Only a forked process has the functions of a package's `__main__`.
+    with ProcessPoolExecutor(len(shares), multiprocessing.get_context("fork")) as jobs:
         totals = sum(jobs.map(partial(run, chosen, program, folder), shares), Totals())
     print(totals)
     if not totals.differences:
