@@ -192,17 +192,17 @@ class RequestRecorder:
         That is the listener's cache of routing decisions.
         """
         self._count_fast_path_use(decisions)
-        self._count_own_responses(decisions)
+        self._count_own_responses()
         self.requests.flush_all()
         self.requests.forget_removed(self._pools)
 
     def collect_final_counts(self, decisions: Decisions) -> None:
         """Collect the final counts from `decisions` before that cache is discarded."""
         self._count_fast_path_use(decisions)
-        self._count_own_responses(decisions)
+        self._count_own_responses()
         self._tallies.clear()
 
-    def _count_own_responses(self, decisions: Decisions) -> None:
+    def _count_own_responses(self) -> None:
         """Count the proxy's own responses that the C code has sent since the last call."""
         for (_, status, body_bytes), tally in self._tallies.items():
             times = tally.sent_counter[0]
@@ -214,7 +214,8 @@ class RequestRecorder:
             measured_bytes = body_bytes if self.needs_own_response_size else 0
             self.requests.add_own_responses(route.pool, status, measured_bytes, times)
             labels = labels_of(route.pool, None, route.name)
-            self._listener_counters.count(outcome_of_own_response(route, status), labels, times)
+            outcome = outcome_of_own_response(route, status)
+            self._listener_counters.count(outcome, labels, times)
             if tally.refusal is not None:
                 limit_key = f"{tally.refusal.limit} {route.name}"
                 self._listener_counters.beyond_limits[limit_key] += times
@@ -223,7 +224,7 @@ class RequestRecorder:
                         tally.refusal, tally.client, times - tally.logged_count
                     )
                 tally.logged_count = 0
-            elif route is decisions.not_found_route:  # This route stands for "no route matches".
+            elif outcome is Reason.NO_ROUTE:
                 self._listener_counters.unrouted += times
 
     def _count_fast_path_use(self, decisions: Decisions) -> None:

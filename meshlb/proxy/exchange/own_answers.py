@@ -5,7 +5,9 @@ sends it. The `Exchange` must have dropped its backend connection first.
 """
 
 from meshlb.core.protocols.http.request import RequestHead
+from meshlb.outcomes import Reason
 from meshlb.proxy.context.listener_context import ListenerContext
+from meshlb.proxy.context.request_recorder import outcome_of_own_response
 from meshlb.proxy.exchange.client_connection import ClientConnection
 from meshlb.proxy.exchange.records import reporting
 from meshlb.proxy.exchange.request_state import IDLE, RequestState
@@ -48,6 +50,7 @@ def send_route_response(
 ) -> None:
     """Send the fixed response of a route without a pool, such as a redirect or a 404."""
     route = state.route
-    if route is context.routes.not_found_route:  # No route has matched.
+    response = route.action.answer(request)
+    if outcome_of_own_response(route, response.status) is Reason.NO_ROUTE:
         context.listener_counters.unrouted += 1
-    send_own_response(context, connection, state, route.action.answer(request))
+    send_own_response(context, connection, state, response)

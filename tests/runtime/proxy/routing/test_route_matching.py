@@ -50,6 +50,16 @@ async def test_requests_that_no_route_takes_are_counted(tmp_path):
         assert rig.tally.unrouted == 1
 
 
+async def test_requests_that_a_closed_route_skips_are_counted_in_each_spelling(tmp_path):
+    async with scripted(tmp_path) as rig:
+        routes = 'http"\nroutes = [{ path = "/staff", from = ["10.0.0.0/8"], pool = "app" }]\n'
+        await rig.reload(('http"\npool = "app"\n', routes))
+        for path in (b"/staff/x", b"/staff/x", b"/staff/x", b"/STAFF/x", b"/staff/../x"):
+            client = await rig.exchange(asks(path, b"shop.example"))
+            assert (await client.message()).status == 404
+        assert rig.tally.unrouted == 5
+
+
 SHOPS = """
 [[listener.routes]]
 path = "/wiki"
