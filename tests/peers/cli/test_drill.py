@@ -87,7 +87,7 @@ def test_a_freeze_of_all_nodes_that_outlasts_the_limit_fails_the_drill(
 ) -> None:
     (node,) = start_mesh(plain=1, sticky=[COOKIE], size=1, workers=0).nodes
     commands = f"--fault=kill -STOP {node.pid}", f"--repair=kill -CONT {node.pid}"
-    drill = Drill(tmp_path, [node], *commands, "--hold=2", "--timeout=60", "--max-gap=1.5")
+    drill = Drill(tmp_path, [node], *commands, "--hold=6", "--timeout=60", "--max-gap=1.5")
 
     report = drill.report()
     assert [check["name"] for check in report["checks"] if not check["passed"]] == ["wait"]
