@@ -53,8 +53,7 @@ So are, in `scale`, the CPU of a write with its background work, and of a read j
 In `datagrams`, the CPU narrowly misses its goal at 2,000 a second, without `transparent`.
 A client also waits longer than the intended 250 ms during the restore of a million sessions.
 
-The figures are those of these commands, on a quiet machine, with Debian's Python
-(`make PYTHON=/usr/bin/python3 venv`); what is not listed takes no arguments:
+The figures are those of these commands, on a quiet machine; what is not listed takes no arguments:
 
     export BENCH_RIVALS=installed OPENSSL_CONF=/dev/null     # Debian 12's peers, and X25519
     make bench BENCH=http BENCH_ARGS="--browsers --rounds 3 --seconds 2"
