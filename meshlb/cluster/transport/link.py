@@ -124,8 +124,10 @@ class Link:
         """If the peer's machine has reset the link: for how long it had sent no packet when this
         machine last sent one. After a cut, a reset only comes in answer to such a packet."""
         self.last_packet_age_s = 0.0
-        """How long before the link's end its last packet had arrived, which is usually the peer's
-        close. That is long if this process has been stalled."""
+        """The age of the peer's last packet, usually its close, when the link ended.
+
+        The age is high if this process was stalled when the packet arrived.
+        """
         self._on_outbox_space = on_low
         self._on_unknown = on_unknown
         self._stream = stream
