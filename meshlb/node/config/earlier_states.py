@@ -58,13 +58,14 @@ def revived_credentials(file: PushedFile, last_push: PushedFile, config: ConfigF
     _, documents = _parse(file)
     in_force = [includes.parse_or_empty(content) for content in config.contents.values()]
     _, last_documents = _parse(last_push)
-    revived = _replaced_certificates(documents, last_documents)
+    revived = set[str]()
     for current in filter(None, (last_documents, in_force)):
         revived |= _credentials_in(documents) - _credentials_in(current)
         if _secrets_in(documents) - _secrets_in(current):
             revived.add("a secret in cluster.secrets")
         revived |= _raised_roles(documents, current) | _lifted_revocations(documents, current)
     for current in filter(None, (last_documents, _shared_documents(config))):
+        revived |= _replaced_certificates(documents, current)
         revived |= revived_inline(documents, current)
     return sorted(revived)
 

@@ -195,6 +195,24 @@ async def test_only_force_undoes_a_new_certificate_a_lower_role_or_a_further_crl
         await go_back(first, 2)  # The stricter one needs no force.
 
 
+async def test_a_certificate_that_a_reload_has_replaced_returns_only_by_force(
+    mock_clock: MockClock, cluster: Cluster, tmp_path: Path
+) -> None:
+    first = cluster.members[NAMES[0]]
+    files = pair_for(tmp_path, "shop.example")
+    before = WITH_TLS + CLUSTER_TABLE
+    after = before.replace(b'"pem"', b'"new.pem"')
+    await first.push(before, attachments=files)
+    await trio.sleep(1)
+    for member in cluster.members.values():
+        member.reload({"new.pem": files["pem"], "node.toml": after})
+        member.file.path.write_bytes(before)
+    with pytest.raises(AdminError, match="would accept the replaced certificate pem again"):
+        await first.push(before)
+    await first.push(before, is_forced=True)
+    assert cluster.all_use(before)
+
+
 def with_route(route: str) -> bytes:
     routes = b'routes = [{ path = "/api", %s }]\n' % route.encode()
     return NEW_FILE.replace(b"bind", routes + b"bind") + CLUSTER_TABLE
