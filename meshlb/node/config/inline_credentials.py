@@ -91,16 +91,17 @@ def _uses_in(documents: Iterable[Document]) -> _Uses:
     listeners = (table for document in documents for table in _tables_at(document, "listener.*"))
     for listener in listeners:
         for rule in _tables_at(listener, "routes.*", "access.*"):
-            required = _credentials_in(rule, *_tables_at(rule, "also.*"))
+            required = [*_credentials_in(rule, *_tables_at(rule, "also.*"))]
             excepted = [*_credentials_in(*_tables_at(rule, "unless.*"))]
             # An exception may lead past a login or a limit, so it admits whatever its rule does.
             uses.admitting.update(excepted)
-            if _refuses(rule):
+            # The node's own response keeps a client from the backends, but may itself be private.
+            if _refuses(rule) or rule.keys() & {"answer", "redirect"}:
                 scope = {option: rule[option] for option in SCOPE_OPTIONS & rule.keys()}
                 scope["listener"] = listener.get("name")
                 for credential in required:
                     uses.refusing.setdefault(credential, []).append(scope)
-            else:
+            if not _refuses(rule):
                 uses.admitting.update(required)
                 uses.excepting.update(excepted)
     return uses
@@ -121,8 +122,9 @@ def _covers(scope: Document, other: Document) -> bool:
 
 
 def _refuses(rule: Document) -> bool:
-    """Return whether `rule` keeps its clients from the backends; any own response does."""
-    return bool(rule.keys() & {"answer", "redirect", "refuse"} or rule.get("deny"))
+    statuses = (status for _, status in paths.find(rule, "answer.status"))
+    is_error = any(isinstance(status, int) and status >= 400 for status in statuses)
+    return is_error or "refuse" in rule or bool(rule.get("deny"))
 
 
 def _credentials_in(*tables: Document) -> Iterator[_Credential]:

@@ -37,6 +37,7 @@ def listener_with(option: str, rules: str) -> list[dict[str, Any]]:
         (f'{{ {KEY}, refuse = 403, method = ["PUT"] }}', f"{{ {KEY}, refuse = 403 }}", KEY_TEXT),
         (f"{{ {KEY} }}", f'{{ {KEY}, answer = {{ text = "retired" }} }}', KEY_TEXT),
         (f"{{ {KEY} }}", f'{{ {KEY}, redirect = "/retired" }}', KEY_TEXT),
+        (f'{{ {KEY}, redirect = "/signed" }}', f"{{ {KEY}, refuse = 403 }}", KEY_TEXT),
         ("{}", f"{{ unless = [{{ {KEY} }}] }}", KEY_TEXT),
         (
             "",
@@ -53,6 +54,14 @@ def test_a_route_revives_a_credential_but_the_opposite_change_does_not(
     assert revived_inline(before, before) == set()
     if "unless" not in earlier + current:  # An exception may work either way.
         assert revived_inline(now, before) == set()
+
+
+@pytest.mark.parametrize("response", ['answer = { text = "private" }', 'redirect = "/signed"'])
+def test_an_own_response_for_a_key_both_admits_and_bars_it(response: str) -> None:
+    present = listener_with("routes", f"{{ {KEY}, {response} }}")
+    absent = listener_with("routes", "")
+    assert revived_inline(present, absent) == revived_inline(absent, present) == {KEY_TEXT}
+    assert revived_inline(present, present) == set()
 
 
 @pytest.mark.parametrize(
