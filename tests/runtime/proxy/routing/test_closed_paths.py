@@ -162,6 +162,7 @@ CASES: dict[str, tuple[list[str], dict[str, int]]] = {
             f'path = "/probe", unless = [{{ method = ["HEAD"] }}], {REFUSE}',
             f'path = "/write", unless = [{{ method = ["GET"] }}], {APP}',
             f'path = "/write", {REFUSE}',
+            f'path = "/form", method = ["POST"], {REFUSE}',
         ],
         {
             "HEAD /admin": 403,
@@ -171,6 +172,7 @@ CASES: dict[str, tuple[list[str], dict[str, int]]] = {
             "HEAD /staff/only": 403,
             "HEAD /probe": SERVED,
             "HEAD /write": 403,
+            "HEAD /form": SERVED,
         },
     ),
     "a hidden dot segment to another pool": (

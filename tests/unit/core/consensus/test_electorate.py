@@ -792,3 +792,20 @@ def test_a_further_vote_of_a_zone_goes_to_a_member_that_has_none() -> None:
     a = Elector(peers="bcd")
     a.see(zones=dict.fromkeys("abcd", "east"))
     assert a.proposal() == next_list("abcd")
+
+
+def test_a_forgotten_voter_of_an_old_release_is_barred_only_while_it_has_records() -> None:
+    elector = Elector("abc", peers="bcd", forgotten=(ord("d"),))
+    progress = NO_PROGRESS._replace(store=ord("d"))
+    elector.hear("d", number=NUMBER - 1, progress=progress)
+    assert elector.electorate.barred_peers == {"d"}
+    elector.hear("d", store=ord("e"), progress=progress._replace(store=ord("e")))
+    assert elector.electorate.barred_peers == set()
+
+
+@pytest.mark.parametrize("number", [NUMBER, NUMBER + 1], ids=["same list", "later list"])
+def test_a_member_learns_from_a_peer_that_clients_have_stored_keys(number: int) -> None:
+    elector = Elector()
+    assert not elector.state.has_client_keys
+    elector.hear("b", number=number, has_client_keys=True)
+    assert elector.state.has_client_keys

@@ -29,7 +29,9 @@ def test_an_intent_to_claim_outlasts_keys_that_could_be_placed() -> None:
     assert intents.adopt(GROUP, CLAIMING, 1.0) is not None
     assert intents.adopt(GROUP, HERE, 2.0) is None
     assert intents.drop_unused(CLAIM_INTENT_S) == []
+    assert intents.review_at == 1.0 + CLAIM_INTENT_S
     assert intents.drop_unused(1.0 + CLAIM_INTENT_S) == [Intent(*GROUP, Way.NONE, 0)]
+    assert intents.review_at == float("inf")
 
 
 def test_a_node_without_clients_soon_gives_up_a_disputed_intent() -> None:

@@ -12,7 +12,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 
 from meshlb.config.schema.tls import ClientCheckSettings
-from meshlb.net.tls import client_chains
+from meshlb.net.tls import client_chains, ssl_internals
 from meshlb.net.tls.client_checks import (
     AUTHORITY_NAMES_BYTES_MAX,
     ClientCertPolicy,
@@ -37,6 +37,25 @@ def test_a_list_in_der_revokes_clients_of_an_intermediate_that_is_trusted_alone(
         return check.accepts(check.authorities, ssl.PEM_cert_to_DER_cert(files.cert.read_text()))
 
     assert (accepts(ann), accepts(bob), check.accepts(frozenset(), b"")) == (False, True, False)
+
+
+def test_a_python_without_the_private_names_refuses_lists_that_it_could_miss(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(ssl_internals, "missing_private_names", lambda: ("SSLObject._sslobj",))
+    root, lists = Authority(tmp_path), tmp_path / "revoked.pem"
+    issuer = Authority(tmp_path, "issuer", issuer=root)
+
+    def policy(trusted: Authority, content: bytes) -> ClientCertPolicy:
+        lists.write_bytes(content)
+        settings = ClientCheckSettings.model_construct(client_ca=trusted.ca, client_crl=lists)
+        return ClientCertPolicy(settings)
+
+    assert policy(root, root.revoking()).authorities
+    with pytest.raises(ValueError, match="only one list of each CA"):
+        policy(root, root.revoking() + root.revoking(root.sign("ann")))
+    with pytest.raises(ValueError, match="needs the root in `client_ca`"):
+        policy(issuer, issuer.revoking())
 
 
 def test_all_contexts_with_the_same_demands_share_one_copy_of_the_lists(tmp_path: Path) -> None:

@@ -174,6 +174,20 @@ def test_unused_names_are_freed_once_there_are_many(store: LmdbPins, tmp_path: P
     assert pins_in(killed(store, tmp_path / "killed")) == 1
 
 
+def test_a_pin_that_takes_a_freed_number_goes_to_the_tables(
+    store: LmdbPins, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Only there do workers learn that the number stands for another name."""
+    monkeypatch.setattr("meshlb.store.pins.names.NAMES_MAX", 5)
+    before = transactions(store)
+    for number in range(10):
+        commit_each(store, range(1), f"pod-{number}")
+        if store.names.find("pod-0") is None:
+            break
+        assert transactions(store) == before
+    assert transactions(store) > before
+
+
 def test_an_idle_store_rarely_saves_its_contact(store: LmdbPins, tmp_path: Path) -> None:
     def is_saved(after_s: float, members: int = 3) -> bool:
         store.sync()
