@@ -40,22 +40,21 @@ run, unless another peer is named. `frame` says what a bench is.
 - Redis clients (`sessions`): CPU of a read, touch or write 1.0 of etcd, of a new key 1.3; of a
   publication 5 of Redis. The time of an Express request with its session 1.3 of Redis.
 
-These goals are missed: the time of an Express request, whose renewal waits for two disks;
-`memory`, after a high peak of live sessions; in `visits`, browsers,
-Socket.IO and, narrowly, UDP flows; most of `storm`; in `https`, new connections, WebSocket
-messages, and HTTP/1.1 without cookies; in `deployed`, 100,000 addresses, on Debian 12 HTTP/2 to
-backends, and in some runs compression and `ingress`; in `options`, mapped URLs and cookies,
-`hash_by` and SOAP; in `ingresses`, a new host among 3,000 and the wait of other hosts; the CPU of
-requests in Python; CPU, bulk and memory of WebSockets; the delay of new pins; in `sessions`, most
-goals for CPU, and the memory of an empty node; memory after upgrades; and in some runs the latency
-under half of the load, the waits in `slow_clients`, and the rate with two workers.
+These goals are missed: the time of an Express request, whose renewal waits for two disks; `memory`,
+after a high peak of live sessions; in `visits`, browsers, Socket.IO and, narrowly, UDP flows; most
+of `storm`; in `https`, new connections, WebSocket messages, and HTTP/1.1 without cookies; in
+`deployed`, 100,000 addresses; in `options`, mapped URLs and cookies, `hash_by` and SOAP; in
+`ingresses`, a new host among 3,000 and the wait of other hosts; the CPU of requests in Python; CPU,
+bulk and memory of WebSockets; the delay of new pins; in `sessions`, most goals for CPU, and the
+memory of an empty node; memory after upgrades; and in some runs the latency under half of the load,
+the waits in `slow_clients`, and the rate with two workers.
 So are, in `scale`, the CPU of a write with its background work, and of a read just after a start.
 In `datagrams`, the CPU narrowly misses its goal at 2,000 a second, without `transparent`.
 A client also waits longer than the intended 250 ms during the restore of a million sessions.
 
 The figures are those of these commands, on a quiet machine; what is not listed takes no arguments:
 
-    export BENCH_RIVALS=installed OPENSSL_CONF=/dev/null     # Debian 12's peers, and X25519
+    export BENCH_RIVALS=installed OPENSSL_CONF=/dev/null     # the peers in PATH, default curves
     make bench BENCH=http BENCH_ARGS="--browsers --rounds 3 --seconds 2"
     make bench BENCH=deployed                 # and with --sessions 100000, and with --workers 2
     make bench BENCH=storm BENCH_ARGS="--rounds 3"
