@@ -33,7 +33,7 @@ VALUES_UNKNOWN_TO: Final[Mapping[str, tuple[tuple[str, str | int], ...]]] = {
 }
 """For each release, the (option, value) pairs whose option it knows, but not the value."""
 
-UNKNOWN_TO: Final[Mapping[str, tuple[str, ...]]] = {"0.10.0": _ADDED_AFTER_0_10_0}
+UNKNOWN_TO: Final[Mapping[str, tuple[str, ...]]] = {"0.10.0": _ADDED_AFTER_0_10_0, "0.11.0": ()}
 """For each release, the patterns of the options that it does not have."""
 
 
