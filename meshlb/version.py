@@ -9,7 +9,7 @@ import os
 
 from meshlb._revision import REVISION
 
-NEXT_RELEASE = "0.11.0"
+NEXT_RELEASE = "0.12.0.dev0"
 """The version without the commit. The commit is appended only if this contains `dev`."""
 
 OLDEST_RELEASE = "0.10.0"

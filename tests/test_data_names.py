@@ -17,7 +17,7 @@ from tests.data_names import Row, Source
 
 LIST = Path(__file__).with_name("data_names.txt")
 
-CHECKSUM = "2b1cfd9fa3d8"
+CHECKSUM = "7317d004ce9b"
 """The checksum of the listed names, so that a search and replace cannot change them unnoticed."""
 
 RECORDS = ("order", "worker", "fields", "members")

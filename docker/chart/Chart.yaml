@@ -5,5 +5,5 @@ type: application
 kubeVersion: ">=1.25.0-0"
 keywords: [ingress, gateway-api, sticky-sessions]
 # docker/manifests copies both versions from meshlb/version.py.
-version: 0.11.0
-appVersion: 0.11.0
+version: 0.12.0-dev0
+appVersion: 0.12.0.dev0

@@ -11,7 +11,7 @@ from tests.peers.harness.c_part import add_module
 from tests.peers.harness.child import HISTORY, REPOSITORY
 from tests.peers.harness.pythons import PYTHON_FILE, python_for_source, python_of
 
-RELEASES = {"0.10.0": "f92d455a"}
+RELEASES = {"0.10.0": "f92d455a", "0.11.0": "53040024"}
 """The commit of each release that this program works with."""
 
 TOO_OLD = "65f66b62"

@@ -12,12 +12,13 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
+import pytest
 from redis import Redis
 
 from tests.peers.conftest import StartBackends, StartMesh, StartNode
 from tests.peers.harness.child import PATIENCE_S, REPOSITORY, wait_until
 from tests.peers.harness.commands import meshlb
-from tests.peers.harness.history import LATEST_RELEASE, RELEASES, extract
+from tests.peers.harness.history import RELEASES, extract
 from tests.peers.harness.http import fetch
 from tests.peers.harness.live import eventually, live, more
 from tests.peers.harness.mesh import Mesh, Node, Plan, new_secret, replace_in_file
@@ -98,10 +99,11 @@ def test_workers_hand_over_to_as_many_as_the_new_program_has(start_mesh: StartMe
     asyncio.run(scenario())
 
 
+@pytest.mark.parametrize("release", RELEASES)
 def test_a_released_program_hands_over_to_this_one(
-    start_backends: StartBackends, tmp_path: Path
+    release: str, start_backends: StartBackends, tmp_path: Path
 ) -> None:
-    program = extract(RELEASES[LATEST_RELEASE], tmp_path / "program", "meshlb")
+    program = extract(RELEASES[release], tmp_path / "program", "meshlb")
     plan = Plan(backends=start_backends("mirror", 2), secret=new_secret(), workers=2)
     mesh = Mesh(tmp_path, plan, size=1)
     (node,) = mesh.nodes
@@ -115,9 +117,9 @@ def test_a_released_program_hands_over_to_this_one(
             shutil.copytree(REPOSITORY / "meshlb", program / "new")
             (program / "meshlb").rename(program / "released")  # it may still write there
             (program / "new").rename(program / "meshlb")  # whole: a worker may just start from it
-            assert node.status()["version"] == LATEST_RELEASE
+            assert node.status()["version"] == release
             await upgraded(node)
-            assert node.status()["version"] != LATEST_RELEASE
+            assert node.status()["version"] != release
             await all_moved(node, going)
             before = going.sent_bytes()
             await eventually(lambda: going.sent_bytes() > before, "tunnels go on")

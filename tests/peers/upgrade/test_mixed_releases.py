@@ -19,10 +19,11 @@ KEYS = [f"key-{number}" for number in range(200)]
 
 
 @pytest.mark.parametrize("direction", ["up", "down"])
+@pytest.mark.parametrize("release", RELEASES)
 def test_a_cluster_goes_over_to_the_other_release_node_by_node_and_moves_no_pin(
-    direction: str, start_backends: StartBackends, tmp_path: Path
+    release: str, direction: str, start_backends: StartBackends, tmp_path: Path
 ) -> None:
-    released = compiled(RELEASES[LATEST_RELEASE])
+    released = compiled(RELEASES[release])
     plan = Plan(backends=start_backends("nginx", 3), secret=new_secret())
     mesh = Mesh(tmp_path, plan)
     first, then = (released, REPOSITORY) if direction == "up" else (REPOSITORY, released)
@@ -50,9 +51,10 @@ def _refused_as_messages(node: Node) -> float:
     return node.metric("meshlb_datagrams_refused_total", reason="messages")
 
 
-def test_values_are_shared_with_the_latest_release(tmp_path: Path) -> None:
+@pytest.mark.parametrize("release", RELEASES)
+def test_values_are_shared_with_an_earlier_release(release: str, tmp_path: Path) -> None:
     mesh = Mesh(tmp_path, Plan(tables=lambda _: "", secret=new_secret(), redis_port=free_port()))
-    mesh.nodes[0].cwd = compiled(RELEASES[LATEST_RELEASE])
+    mesh.nodes[0].cwd = compiled(RELEASES[release])
     mesh.start_voting()
     for count, node in enumerate(mesh.nodes * 3, start=1):
         with mesh.redis(node) as redis:

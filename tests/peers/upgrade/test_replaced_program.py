@@ -90,10 +90,14 @@ def fetch(url: str) -> bytes:
 
 
 @pytest.mark.parametrize("installer", [install, unpack], ids=["pip", "dpkg"])
+@pytest.mark.parametrize("release", RELEASES)
 def test_this_release_is_installed_over_an_earlier_one_and_back(
-    installer: Callable[[Path, Path], None], start_backends: StartBackends, tmp_path: Path
+    release: str,
+    installer: Callable[[Path, Path], None],
+    start_backends: StartBackends,
+    tmp_path: Path,
 ) -> None:
-    earlier, backends = compiled(RELEASES[LATEST_RELEASE]), start_backends("mirror", 1)
+    earlier, backends = compiled(RELEASES[release]), start_backends("mirror", 1)
     plan = Plan(backends=backends, secret=new_secret(), redis_port=free_port(), workers=1)
     mesh, node = started(plan, earlier, tmp_path)
     with mesh.redis(node) as redis:
@@ -103,12 +107,12 @@ def test_this_release_is_installed_over_an_earlier_one_and_back(
         assert fetch(add_site_with_tls(node)) == b"page"
         assert redis.eval(SCRIPT, 1, "session") == "cart"
         asyncio.run(upgraded(node))
-        assert node.status()["version"] != LATEST_RELEASE
+        assert node.status()["version"] != release
         assert interpreter_of(node) == Path(PYTHON).resolve()
         assert redis.get("session") == "cart"
         installer(earlier, node.cwd)
         asyncio.run(upgraded(node))
-        assert node.status()["version"] == LATEST_RELEASE
+        assert node.status()["version"] == release
         assert interpreter_of(node) == old_python == Path(python_of(earlier)).resolve()
     with mesh.redis(node) as redis:
         assert redis.get("session") == "cart"
@@ -160,7 +164,7 @@ def test_a_node_needs_none_of_its_files_once_it_is_ready(
         assert redis.eval(SCRIPT, 1, "session") == "cart"
 
 
-@pytest.mark.parametrize("release", [LATEST_RELEASE, "this"])
+@pytest.mark.parametrize("release", [*RELEASES, "this"])
 def test_a_witness_is_upgraded_by_its_first_request(
     release: str, start_backends: StartBackends, tmp_path: Path
 ) -> None:
